@@ -15,15 +15,15 @@ from simulations.network import VirtualNetwork
 def acquaint(net: VirtualNetwork) -> None:
     """Make every running gossip peer know every other as alive, with its published entries. No events are reported."""
     cores = [node.core for _, node in sorted(net.nodes.items())]
-    claims = {core.site: core._swim.own.claim() for core in cores}
+    claims = {core.site: core._swim.local.claim() for core in cores}
     published = {core.site: core._state.owner(core.site) for core in cores}
     for core in cores:
-        own = core._swim.own
+        local = core._swim.local
         for site, claim in claims.items():
-            if site != core.site and own.roster.get(site) is None:
+            if site != core.site and local.roster.get(site) is None:
                 peer = MemberState(site, claim.address, ALIVE, claim.incarnation, claim.proof)
-                own.roster.add(peer)  # the next round of probes finds it there
-                core._touched(site)
+                local.roster.add(peer)  # the next round of probes finds it there
+                core.on_site_changed(site)
                 for key, entry in published[site].entries.items():
                     core._state.merge(site, published[site].generation, key, entry)
         core.events()

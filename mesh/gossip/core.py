@@ -1,16 +1,26 @@
-"""The gossip protocol without I/O: it takes datagrams and the time, and returns datagrams, timers and events.
+"""One gossip peer as a state machine: it takes datagrams and the time, and returns datagrams, timers and events.
 
-`swim` handles membership and `entries` the state that sites publish. This module sends the messages of both through
-`post`. Every datagram starts with a head: the sender's claim about itself and a hash of everything it knows about live
-members (`fingerprint`). A ping whose fingerprint differs from ours may start an anti-entropy exchange (`reconcile`); in
-the steady state that costs eight bytes per ping. New claims and entries do not wait for anti-entropy but are pushed to
-a few members (`spread`).
+Gossip tells every peer three things, each through one component:
 
-    core.start(now); loop: core.receive(data, source, now) | core.handle_timer(now at core.next_timer())
-    after each call: send core.datagrams(now), carry out core.streams(), report core.events()
+- which sites are alive (`membership.swim`, the module to read next);
+- what each site has published, as *entries* under keys such as "jobs" (`state.entries`);
+- how far apart the sites are (`distances`).
 
-A stream is one request and one response over a reliable connection. `streams` returns our outgoing requests, and
-`serve_stream` handles those of other peers.
+`inbox` hands incoming messages to these components, and `post` packs their outgoing messages into datagrams.
+
+News travels in two ways. A peer *pushes* it to a few random members, which pass it on (`state.spread`). Whatever the
+pushes miss is repaired by *anti-entropy*: the header of every datagram has a *fingerprint*, an eight-byte hash of all
+that its sender knows about the live members. If a ping's fingerprint differs from ours, the two peers may compare their
+state and exchange the difference (`state.reconcile`).
+
+This module does no I/O, so the same code runs under trio (`shell`) and in virtual time. Its caller does this:
+
+1. Call `start` once.
+2. Call `receive` for every datagram, and `handle_timer` whenever the time of `next_timer` has come.
+3. After every call, send the `datagrams` and the `streams`, and report the `events`.
+
+A *stream* is one request and one response over a reliable connection. The caller passes the responses to our requests
+to `stream_answered`, and the requests of other peers to `serve_stream`.
 """
 
 from __future__ import annotations
@@ -21,25 +31,26 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from mesh.gossip.config import GossipConfig
-from mesh.gossip.distances import COORDINATES, LINKS, Distances, reaches
+from mesh.gossip.distances import COORDINATES, Distances
 from mesh.gossip.inbox import DatagramDispatcher
 from mesh.gossip.incompatible import IncompatiblePeers
 from mesh.gossip.links import LinkReport
 from mesh.gossip.membership.absent import KnownSite
 from mesh.gossip.membership.swim import Swim
 from mesh.gossip.post import Datagram, MessageQueue, StreamRequest
-from mesh.gossip.protocol.codec import GossipCodec, pack_message, pack_sender
+from mesh.gossip.protocol.codec import GossipCodec, pack_sender
 from mesh.gossip.protocol.coordinates import Coordinate
-from mesh.gossip.protocol.members import Claim, Member, Reach
-from mesh.gossip.protocol.messages import Ack, Message, Sender
+from mesh.gossip.protocol.members import Member, Reach
+from mesh.gossip.protocol.messages import Message, Sender
 from mesh.gossip.protocol.notice import OtherVersion
 from mesh.gossip.protocol.proof import NullProver, Proofs, Prover
 from mesh.gossip.protocol.rtt import Rtt
 from mesh.gossip.protocol.sealing import Malformed, Sealer
 from mesh.gossip.protocol.timers import Timer, Timers
-from mesh.gossip.state.entries import Entries, Members
+from mesh.gossip.state.entries import Entries
 from mesh.gossip.state.store import StateStore
 from mesh.gossip.streams import StreamExchange
+from mesh.gossip.swim_network import SwimNetwork
 
 __all__ = ["Datagram", "Event", "GossipCore", "StreamRequest"]
 
@@ -70,83 +81,84 @@ class GossipCore:
         *,
         streaming: bool = False,
     ) -> None:
-        """Set up the gossip state machine. `address` is the bound address, if it differs from the configured one.
+        """Connect the components. Call `start` next.
 
-        `streaming` says whether the caller sends the requests that `streams` returns. If not, only datagrams are used.
+        Args:
+            config: The site's name, its seeds and the protocol's timing.
+            address: The "host:port" to which the socket is bound, if that differs from the configured one.
+            sealer: Encrypts and authenticates datagrams. Without one they are plain text.
+            prover: Signs our claims and entries, and verifies those of others. Without one, all are believed.
+            streaming: Whether the caller sends the requests that `streams` returns. If not, only datagrams are used.
         """
         self.site = config.site
+        #: The "host:port" that this peer advertises.
         self.address = config.advertise or address or config.address
+        #: Counts of traffic and of rejected input, for metrics. `Gossip.counters` lists the keys.
         self.counters: Counter[str] = Counter()
+        #: The peers that speak another version of gossip.
         self.incompatible = IncompatiblePeers(config.site)
         self.is_resting = False
-        self._links_due_s = -math.inf
-        self._broken: set[str] = set()
-        self._t = config.timing
+        self._timing = config.timing
         self._rng = config.rng
         self._seeds = tuple(config.seeds)
+        #: The events that the caller has not fetched yet.
+        self._events: list[Event] = []
+        #: The timer of the next push, and the time of the last one.
+        self._push_timer: Timer | None = None
+        self._pushed_s = -math.inf
+        #: When a resting peer next checks its links for news, and which were cut at its last check.
+        self._links_due_s = -math.inf
+        self._last_cut_sites: set[str] = set()
+        #: The contents of the last header, and their encoding.
+        self._cached_header: tuple[object, bytes] = (None, b"")
+        #: The roster's list of live members, which it replaces at each change, and their names with ours.
+        self._live_names: tuple[object, list[str]] = (None, [])
+
+        self._timers = Timers(stall_s=self._timing.stall_s, grace_s=self._timing.grace_s)
         self._codec = GossipCodec(config.cluster, sealer)
-        self._post = MessageQueue(self._codec, self.counters, head=self._head, streaming=streaming)
-        self._proofs = Proofs(config.cluster, prover or NullProver(), replaced=self._replaced)
-        self._timers = Timers(stall_s=self._t.stall_s, grace_s=self._t.grace_s)
+        self._post = MessageQueue(self._codec, self.counters, head=self._header, streaming=streaming)
+        self._proofs = Proofs(config.cluster, prover or NullProver(), replaced=self._on_key_replaced)
         self._state = StateStore(
             config.site,
             config.incarnation,
             sign=self._proofs.sign_entry,
             holds=self._proofs.entry_holds,
-            touched=self._touched,
+            touched=self.on_site_changed,
         )
-        self._entries = Entries(
-            self._state,
-            self._post,
-            self._proofs,
-            Members(self._claim, self._lives, self._others, self._restarted),
-            self.counters,
-            emit=self._emit,
-            fanout=self._t.fanout,
-            gap_s=self._t.sync_gap_s,
-        )
-        self._events: list[Event] = []
-        self._flush: Timer | None = None
-        self._flushed_s = -math.inf
-        self._packed_head: tuple[object, bytes] = (None, b"")
-        #: The roster's list of live members, which it replaces at each change, and their names with ours.
-        self._live_names: tuple[object, list[str]] = (None, [])
         self._distances = Distances(config.site, config.rng)
-        self.link_table = self._distances.links
-        self._swim = Swim(
-            config,
-            self.address,
-            self._timers,
-            send=self._queue,
-            emit=self._emit,
-            pack=pack_message,
-            gone=self._forget,
-            touched=self._touched,
-            prove=self._proofs.prove,
-            answer=self._proofs.answer,
-            answered=lambda site, seq, proof: self._proofs.answered(site, config.site, seq, proof),
-            ask=self.ask,
-            reaches=lambda helper, target: reaches(self._state.value(helper, LINKS), target),
-            estimate_s=lambda site: self._distances.estimate_s(self._state.value(site, COORDINATES)),
+        self._network = SwimNetwork(self._post, self._state, self._distances)
+        self._swim = Swim(config, self.address, self._timers, network=self._network, signer=self._proofs, observer=self)
+        self._entries = Entries(
+            state=self._state,
+            post=self._post,
+            proofs=self._proofs,
+            members=self._swim,
+            counters=self.counters,
+            emit=self.on_event,
+            fanout=self._timing.fanout,
+            gap_s=self._timing.sync_gap_s,
         )
-        self.namesakes = self._swim.namesakes
         self._inbox = DatagramDispatcher(
-            self._swim,
-            self._entries,
-            self._distances,
+            swim=self._swim,
+            entries=self._entries,
+            distances=self._distances,
             post=self._post,
             proofs=self._proofs,
             counters=self.counters,
-            pull_gap_s=self._t.push_pull_s,
+            pull_gap_s=self._timing.push_pull_s,
         )
         self._exchange = StreamExchange(self._codec, self._post, self._inbox, self.counters)
+        #: The bandwidth and the transport of the link to each site.
+        self.link_table = self._distances.links
+        #: The sites whose name two processes have used lately.
+        self.namesakes = self._swim.names.namesakes
 
     # ---------------------------------------------------------------- driving
 
     def start(self, now: float) -> None:
         """Start probing and contact the seeds. Call once, before anything else."""
         self._swim.start(now, self._seeds)
-        self._timers.at(now + self._t.links_first_s, self._publish_distances)
+        self._timers.at(now + self._timing.links_first_s, self._publish_distances)
 
     def receive(self, data: bytes, source: str, now: float) -> None:
         """Handle a datagram from "host:port". Errors are counted in `counters`; nothing is raised."""
@@ -171,7 +183,7 @@ class GossipCore:
         self._push_soon(now)
 
     def next_timer(self) -> float | None:
-        """When to call `handle_timer` next, or None."""
+        """Return the time at which to call `handle_timer` next, or None if no timer is set."""
         return self._timers.next_s()
 
     def handle_timer(self, now: float) -> None:
@@ -182,26 +194,37 @@ class GossipCore:
 
     def datagrams(self, now: float) -> list[Datagram]:
         """Return the datagrams to send now. Messages are batched by address, with membership updates piggybacked."""
-        if self._swim.silent:
+        if self._swim.has_lost_name:
             self._post.discard()
             return []
-        return self._post.datagrams(now, self._ride)
+        return self._post.datagrams(now, self._piggyback)
 
-    def _ride(self, free_bytes: int) -> list[bytes]:
-        claims = self._swim.own.rumours.take(free_bytes)
+    def _piggyback(self, free_bytes: int) -> list[bytes]:
+        """Return encoded news to fill the free space of a datagram: claims first, then entries."""
+        claims = self._swim.local.rumours.take(free_bytes)
         return claims + self._entries.spread.ride(free_bytes - sum(map(len, claims)))
 
-    def _head(self) -> bytes:
-        own = self._swim.own.claim()
-        contents = (own, self._entries.print())
-        if self._packed_head[0] != contents:
-            sender = Sender(self.site, self.address, own.incarnation, self._swim.own.left, contents[1], own.proof)
-            self._packed_head = (contents, pack_sender(sender))
-        return self._packed_head[1]
+    def _header(self) -> bytes:
+        """Return the encoded header of our datagrams: our claim about ourselves, and our fingerprint."""
+        claim = self._swim.local.claim()
+        fingerprint = self._entries.print()
+        contents = (claim, fingerprint)
+        if self._cached_header[0] != contents:
+            sender = Sender(
+                site=self.site,
+                address=self.address,
+                incarnation=claim.incarnation,
+                left=self._swim.local.left,
+                fingerprint=fingerprint,
+                proof=claim.proof,
+            )
+            self._cached_header = (contents, pack_sender(sender))
+        return self._cached_header[1]
 
     def events(self) -> list[Event]:
         """Return and clear the events since the last call."""
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         return events
 
     # ---------------------------------------------------------------- streams
@@ -232,8 +255,7 @@ class GossipCore:
 
         Returns False if streams are unavailable or too many are in progress.
         """
-        packed = [pack_message(message) for message in messages]
-        return not self._swim.silent and self._post.ask(address, site, packed)
+        return not self._swim.has_lost_name and self._network.send_over_stream(address, site, messages)
 
     # ---------------------------------------------------------------- queries and commands
 
@@ -245,12 +267,12 @@ class GossipCore:
     @property
     def taken_by(self) -> str | None:
         """The address of the live peer that won a conflict over our site name, or None. Once set, it never changes."""
-        return self._swim.own.taken_by
+        return self._swim.local.taken_by
 
     @property
     def left(self) -> bool:
         """Whether we have left the mesh and every live member has acknowledged it."""
-        return self._swim.own.left and self._swim.farewells == 0
+        return self._swim.local.left and self._swim.farewells == 0
 
     def move(self, address: str) -> None:
         """Announce a new address. Members that knew the old address briefly consider this site dead."""
@@ -285,7 +307,7 @@ class GossipCore:
     def remember(self, known: Iterable[KnownSite], now: float) -> None:
         """Ping the members known before this site restarted, until they respond. Call once, at startup."""
         self._swim.absent.remember(known, now)
-        self._touched(self.site)
+        self.on_site_changed(self.site)
 
     def known(self) -> list[KnownSite]:
         """Return the members to persist across a restart, including this site and removed ones, sorted by name."""
@@ -318,9 +340,9 @@ class GossipCore:
         The entry belongs to no member (its owner is "@cluster") and never expires. Raises ValueError if the value is
         out of bounds or `proof` is not the authority's signature.
         """
-        update = self._entries.publish_cluster(key, value, version, proof)
+        is_new = self._entries.publish_cluster(key, value, version, proof)
         self._push_soon(now)
-        return update
+        return is_new
 
     def entry(self, site: str, key: str) -> dict[str, Any] | None:
         """Return the latest value of `site` under `key`, or None. A dead site's values stay until it is removed.
@@ -364,45 +386,24 @@ class GossipCore:
         self._links_due_s = now
 
     def changed_link(self, site: str, rtt_s: float | None, bandwidth: float | None, now: float) -> None:
-        """Publish the figures of another link to `site`. See `Distances.changed_link`."""
+        """Record that data for `site` now takes a different link. See `Distances.changed_link`."""
         self._distances.changed_link(site, rtt_s, bandwidth, now)
         self._links_due_s = now
 
-    # ---------------------------------------------------------------- anti-entropy
-
-    def _touched(self, site: str) -> None:
-        """Invalidate a site's fingerprint after its incarnation, state or entry versions changed."""
-        self._entries.touched(site)
-
-    def _claim(self, site: str) -> Claim | None:
-        """Return our membership record of `site`, which may be this site; None if it is unknown."""
-        if site == self.site:
-            return self._swim.own.claim()
-        peer = self._swim.peers.get(site)
-        return None if peer is None else peer.claim()
-
-    def _lives(self, site: str) -> bool:
-        """Whether another site is a live member."""
-        peer = self._swim.own.roster.get(site)
-        return peer is not None and peer.live
-
     # ---------------------------------------------------------------- pushing updates
 
-    def _others(self) -> int:
-        """Return the number of other live members."""
-        return len(self._swim.live())
-
     def _push_soon(self, now: float) -> None:
-        pending = self._entries.spread.pushing or self._swim.own.rumours.pushing
-        if pending and (self._flush is None or self._flush.cancelled):
-            self._flush = self._timers.at(max(now, self._flushed_s + self._t.push_gap_s), self._push)
+        """Schedule a push if there is news. Pushes are `Timing.push_gap_s` apart, so that news travels in batches."""
+        pending = self._entries.spread.pushing or self._swim.local.rumours.pushing
+        if pending and (self._push_timer is None or self._push_timer.cancelled):
+            self._push_timer = self._timers.at(max(now, self._pushed_s + self._timing.push_gap_s), self._push)
 
     def _push(self, now: float) -> None:
         """Push new entries and membership updates to a few random members, without waiting for a probe."""
-        self._flushed_s = now
-        self._flush = None
+        self._pushed_s = now
+        self._push_timer = None
         live = self._swim.live()
-        targets = self._rng.sample(live, min(self._t.fanout, len(live)))
+        targets = self._rng.sample(live, min(self._timing.fanout, len(live)))
         updates = self._entries.spread.push() if targets else []
         for target in targets:
             self._post.queue(target.address)  # even without new entries, for claims that are still to be spread
@@ -411,42 +412,44 @@ class GossipCore:
                     self._post.queue(target.address, *pages)
         self._push_soon(now)
 
-    def _queue(self, address: str, message: Message) -> None:
-        if type(message) is Ack:
-            message = Ack(message.seq, self._distances.where(), message.proof)
-        self._post.queue(address, pack_message(message))
+    # ---------------------------------------------------------------- changes (membership's `Observer`)
 
-    # ---------------------------------------------------------------- membership
-
-    def _emit(self, kind: str, site: str, key: str = "") -> None:
+    def on_event(self, kind: str, site: str, key: str = "") -> None:
+        """Queue an event of a component for `events`. Another site's new coordinate also goes to `distances`."""
         if (kind, key) == ("updated", COORDINATES) and site != self.site:
             self._distances.record_coordinate(site, self._state.value(site, COORDINATES))
         self._events.append(Event(kind, site, key))
 
-    def _restarted(self, site: str) -> None:
-        self._swim.restarted(site)
+    def on_site_changed(self, site: str) -> None:
+        """Invalidate a site's fingerprint after its incarnation, state or entry versions changed."""
+        self._entries.touched(site)
 
-    def _replaced(self, site: str) -> None:
+    def _on_key_replaced(self, site: str) -> None:
         """Drop everything known about `site`, because a peer with another public key now has that name."""
         self._swim.replaced(site)
-        self._forget(site)
+        self.on_site_removed(site)
 
-    def _forget(self, site: str) -> None:
+    def on_site_removed(self, site: str) -> None:
+        """Drop the entries and the measurements of a site that is no longer a member."""
         self._entries.forget(site)
         self._distances.forget(site)
 
+    # ---------------------------------------------------------------- publishing distances
+
     def _publish_distances(self, now: float) -> None:
         """Publish our link measurements and network coordinate if they have changed enough."""
-        self._timers.at(now + self._distances.look_gap_s(self._others(), self._t.links_s), self._publish_distances)
-        if self.is_resting:
-            broken = set(self.cut_sites())
-            if now < self._links_due_s and not broken and not self._broken:
+        gap_s = self._distances.look_gap_s(self._swim.count_live(), self._timing.links_s)
+        self._timers.at(now + gap_s, self._publish_distances)
+        if self.is_resting:  # only a link that is cut, or has just healed, is reported without delay
+            cut_sites = set(self.cut_sites())
+            if now < self._links_due_s and not cut_sites and not self._last_cut_sites:
                 return
-            self._links_due_s, self._broken = now + self._t.rest_links_s, broken
-        for key, value in self._distances.news(self._swim.live(), now, self._silent):
+            self._links_due_s = now + self._timing.rest_links_s
+            self._last_cut_sites = cut_sites
+        for key, value in self._distances.news(self._swim.live(), now, self._count_unpublished):
             if self._entries.publish(key, value, urgent=False):
-                self._emit("updated", self.site, key)
+                self.on_event("updated", self.site, key)
 
-    def _silent(self, key: str) -> int:
+    def _count_unpublished(self, key: str) -> int:
         """Count the live sites, including this one, that have published nothing under `key`."""
-        return 1 + self._others() - len(self.entries(key))
+        return 1 + self._swim.count_live() - len(self.entries(key))

@@ -77,7 +77,7 @@ class DatagramDispatcher:
                 if kind in _QUESTIONS and self._post.sated:
                     continue
                 self._handle(sender, source, message, now)
-            if pinged and not (sender.left or self._swim.own.left):
+            if pinged and not (sender.left or self._swim.local.left):
                 self._reconcile(sender, source, now)
         else:
             for message in messages:
@@ -152,10 +152,8 @@ class DatagramDispatcher:
         return True
 
     def _reconcile(self, sender: Sender, source: str, now: float) -> None:
-        """Start anti-entropy with a peer whose fingerprint differs from ours, unless the last exchange is too
-        recent.
-        """
-        if self._swim.silent or now - self._pulled_s < self._pull_gap_s:
+        """Start anti-entropy with a peer whose fingerprint differs from ours, at most once in `pull_gap_s`."""
+        if self._swim.has_lost_name or now - self._pulled_s < self._pull_gap_s:
             return
         if sender.fingerprint != self._entries.print() and self._entries.reconcile(sender, source, now):
             self._pulled_s = now

@@ -1,7 +1,16 @@
-"""Runs `GossipCore` under trio, with one UDP socket (`udp`), one timer, and a callback for stream requests.
+"""The daemon's entry to gossip: `open_gossip` runs a peer under trio, and yields a `Gossip` to query and command it.
 
-The core is called when datagrams arrive and at its next deadline. The socket is read before timers fire, so an ack that
-arrived while this process was busy is not mistaken for a timeout.
+    async with open_gossip(GossipConfig("ams", address="127.0.0.1:7700")) as gossip:
+        gossip.join(["127.0.0.1:7701"])
+        gossip.publish("weather", {"rain": True})
+        await gossip.joined(timeout_s=5)
+        print(gossip.members())
+
+The protocol itself is in `core`, which is the module to read next. This one adds only the I/O: a UDP socket (`udp`), a
+timer (`alarm`), and a task for each request over a stream. It calls the core when a datagram arrives, a timer is due or
+the daemon gives a command, and then sends whatever the core has queued.
+
+The socket is read before timers fire, so that an ack that arrived while this process was busy counts as in time.
 """
 
 from __future__ import annotations
@@ -56,24 +65,31 @@ class Gossip:
         """Connect the protocol's state machine (`core`) to its socket and timer. Use `open_gossip` to create one."""
         self._core = core
         self._exchange = exchange
-        self._streams = trio.CapacityLimiter(STREAMS_AT_ONCE)
+        self._stream_limiter = trio.CapacityLimiter(STREAMS_AT_ONCE)
         self._clock = config.clock or trio.current_time
         self._udp = udp
         self._alarm = alarm
-        #: The time of the core's clock until which `_keep_time` sleeps.
+        #: The time of the core's clock until which `_run_timers` sleeps.
         self._alarm_s = math.inf
         #: Each subscriber's channel, and the keys whose updates it wants (empty: all).
         self._subscribers: dict[trio.MemorySendChannel[Event], tuple[str, ...]] = {}
-        #: The core's last (contacted, left, name taken) flags. `_changed` is set when one of them changes.
-        self._standing: tuple[bool, bool, bool] = (False, False, False)
-        self._changed = trio.Event()
+        #: The core's last (contacted, left, name taken) flags. `_flags_changed` is set when one of them changes.
+        self._flags: tuple[bool, bool, bool] = (False, False, False)
+        self._flags_changed = trio.Event()
+        #: The nursery in which stream requests run, once the peer has started.
         self._nursery: trio.Nursery | None = None
+        #: Counts the errors of streams, for `counters`.
         self._errors: Counter[str] = Counter()
-        # These need no clock and send nothing, so they are the core's own.
-        self.members, self.member, self.known = core.members, core.member, core.known
-        self.entry, self.entries = core.entry, core.entries
+        # These methods need no clock and send nothing, so callers get the core's own. `GossipCore` documents them.
+        self.members = core.members
+        self.member = core.member
+        self.known = core.known
+        self.entry = core.entry
+        self.entries = core.entries
         self.cut_sites = core.cut_sites
-        self.rtts, self.coordinate, self.chose = core.rtts, core.coordinate, core.link_table.chose
+        self.rtts = core.rtts
+        self.coordinate = core.coordinate
+        self.chose = core.link_table.chose
 
     # ---------------------------------------------------------------- queries
 
@@ -83,7 +99,7 @@ class Gossip:
         return self._core.address
 
     def lost_entries(self, key: str, within_s: float) -> dict[str, dict[str, Any]]:
-        """Site -> last value under `key`, for every site that died, left or restarted within the last `within_s`."""
+        """Return the last value under `key` of each site that died, left or restarted in the last `within_s`."""
         return self._core.lost_entries(key, within_s, self._clock())
 
     def incompatible(self) -> dict[str, str]:
@@ -103,7 +119,7 @@ class Gossip:
         self._core.transferred(site, size_bytes, seconds, self._clock())
 
     def changed_link(self, site: str, rtt_s: float | None, bandwidth: float | None) -> None:
-        """Publish the figures of another link to `site`. See `Distances.changed_link`."""
+        """Record that data for `site` now takes a different link. See `Distances.changed_link`."""
         self._core.changed_link(site, rtt_s, bandwidth, self._clock())
 
     def bandwidth_probe(self) -> str | None:
@@ -124,11 +140,11 @@ class Gossip:
         streams_served, streams_failed. Always present, for rejected input: malformed, foreign, forged, replayed,
         revoked, skewed, stale.
         """
-        counted = Counter(dict.fromkeys(REFUSALS, 0))
-        counted.update(self._core.counters)
-        counted.update(self._errors)
-        counted.update(self._udp.errors)
-        return counted
+        totals = Counter(dict.fromkeys(REFUSALS, 0))
+        totals.update(self._core.counters)
+        totals.update(self._errors)
+        totals.update(self._udp.errors)
+        return totals
 
     @property
     def dropped(self) -> int:
@@ -140,11 +156,14 @@ class Gossip:
     def publish(self, key: str, value: dict[str, Any], *, urgent: bool = True) -> None:
         """Set this site's entry under `key` and gossip it. Publishing an unchanged value does nothing.
 
-        Except in tiny meshes, entries that are not urgent are left to anti-entropy, which is cheaper and slower. Raises
-        ValueError: key too long, value not a plain document, deeper than 8, or larger than 32 KiB packed.
+        Except in tiny meshes, an entry that is not `urgent` is left to anti-entropy, which is cheaper and slower.
+
+        Raises:
+            ValueError: The key is too long, or the value is not a plain document, is nested more than 8 deep, or takes
+                more than 32 KiB when packed.
         """
         self._core.publish(key, value, self._clock(), urgent=urgent)
-        self._pump()
+        self._flush()
 
     def serve_stream(self, data: bytes, source: str, site: str | None = None) -> bytes:
         """Handle another peer's stream request and return the response. `site` is the authenticated caller, or None.
@@ -152,39 +171,39 @@ class Gossip:
         Raises Malformed for a request that no honest peer of this mesh would send.
         """
         answer = self._core.serve_stream(data, source, self._clock(), site)
-        self._pump()
+        self._flush()
         return answer
 
     def publish_cluster(self, key: str, value: dict[str, Any], version: int, proof: bytes) -> bool:
-        """Store and gossip an entry signed by the cluster's authority (owner "@cluster"). Returns False if it is not
-        new.
+        """Store and gossip an entry that the cluster's authority has signed. Returns False if it is not new.
 
-        Raises ValueError if the value is out of bounds or `proof` is not the authority's signature.
+        The entry's owner is "@cluster". Raises ValueError if the value is out of bounds or `proof` is not the
+        authority's signature.
         """
-        update = self._core.publish_cluster(key, value, version, proof, self._clock())
-        self._pump()
-        return update
+        is_new = self._core.publish_cluster(key, value, version, proof, self._clock())
+        self._flush()
+        return is_new
 
     def drop_revoked(self, site: str) -> None:
         """Declare `site` dead without waiting for probes, because its key was revoked."""
         self._core.drop_revoked(site, self._clock())
-        self._pump()
+        self._flush()
 
     def forget(self, site: str) -> bool:
         """Remove a dead or departed site and stop pinging it. Returns False if there is no such site."""
         forgotten = self._core.forget(site)
-        self._pump()
+        self._flush()
         return forgotten
 
     def remember(self, known: Iterable[KnownSite]) -> None:
         """Ping the members known before this site restarted, until they respond. Call once, at startup."""
         self._core.remember(known, self._clock())
-        self._pump()
+        self._flush()
 
     def move(self, address: str) -> None:
         """Announce a new address. Members that knew the old address briefly consider this site dead."""
         self._core.move(address)
-        self._pump()
+        self._flush()
 
     @property
     def is_resting(self) -> bool:
@@ -194,7 +213,7 @@ class Gossip:
     def rest(self, is_resting: bool) -> None:
         """Begin or end a rest, in which probes are rare and a loss is noticed late."""
         self._core.rest(is_resting, self._clock())
-        self._pump()
+        self._flush()
 
     def refresh_bandwidths(self, refreshes: bool) -> None:
         """Decide whether `bandwidth_probe` also names links whose bandwidth is known but old."""
@@ -203,7 +222,7 @@ class Gossip:
     def look_for(self, site: str) -> None:
         """Ping `site` early if it is considered dead. Call this when a path to it has opened."""
         self._core.look_for(site, self._clock())
-        self._pump()
+        self._flush()
 
     def join(self, addresses: Iterable[str]) -> None:
         """Ping each "host:port" with back-off until a peer responds, and again whenever that peer is lost.
@@ -215,7 +234,7 @@ class Gossip:
             if not valid_address(address):
                 raise ConfigError(f"join: {address!r} is not host:port, like 10.0.0.1:7700")
         self._core.join(addresses, self._clock())
-        self._pump()
+        self._flush()
 
     async def joined(self, timeout_s: float) -> bool:
         """Wait for the first contact with any other member. False if there was none in time.
@@ -224,7 +243,7 @@ class Gossip:
         """
         with trio.move_on_after(timeout_s):
             while not self._core.contacted and self._core.taken_by is None:
-                await self._changed.wait()
+                await self._flags_changed.wait()
         self._check_name()
         return self._core.contacted
 
@@ -232,7 +251,7 @@ class Gossip:
         """Wait until cancelled. Raises SiteNameTaken if this peer gives its name up to another."""
         while True:
             self._check_name()
-            await self._changed.wait()
+            await self._flags_changed.wait()
 
     async def leave(self, timeout_s: float) -> bool:
         """Announce to every live member that this site leaves, and wait for their acks. Irreversible.
@@ -240,10 +259,10 @@ class Gossip:
         Returns False if some did not acknowledge in time.
         """
         self._core.leave(self._clock())
-        self._pump()
+        self._flush()
         with trio.move_on_after(timeout_s):
             while not self._core.left:
-                await self._changed.wait()
+                await self._flags_changed.wait()
         return self._core.left
 
     @contextmanager
@@ -264,88 +283,93 @@ class Gossip:
     # ---------------------------------------------------------------- running
 
     async def _run(self, task_status: trio.TaskStatus[None]) -> None:
+        """Start the core, and serve its socket and its timers until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            self._udp.run_in(nursery, self._read)
+            self._udp.run_in(nursery, self._on_readable)
             self._core.start(self._clock())
-            nursery.start_soon(self._keep_time)
-            self._pump()
+            nursery.start_soon(self._run_timers)
+            self._flush()
             task_status.started()
 
-    def _read(self) -> None:
+    def _on_readable(self) -> None:
         self._receive_waiting()
-        self._pump()
+        self._flush()
 
-    async def _keep_time(self) -> None:
+    async def _run_timers(self) -> None:
+        """Sleep until a timer or a delayed datagram is due, handle it, and repeat. `_flush` may move the alarm."""
         while True:
             self._alarm_s = self._due_s()
             await self._alarm.rings(self._deadline())
             await self._udp.send_held()
-            due = self._core.next_timer()
-            if due is not None and due <= self._clock():
+            timer_s = self._core.next_timer()
+            if timer_s is not None and timer_s <= self._clock():
                 self._receive_waiting()
                 self._core.handle_timer(self._clock())
-            self._pump()
+            self._flush()
 
     def _receive_waiting(self) -> None:
+        """Pass the datagrams that wait in the socket to the core, and log newly seen peers of another version."""
         for data, source in self._udp.received():
             self._core.receive(data, source, self._clock())
         for reason in self._core.incompatible.news():
             logger.warning("%s", reason)
 
-    def _pump(self) -> None:
+    def _flush(self) -> None:
         """Flush the state machine's output after a call into it: send datagrams, report events, reset the timer."""
         for address, data in self._core.datagrams(self._clock()):
             self._udp.send(address, data)
         for request in self._core.streams():
             if self._nursery is not None:
-                self._nursery.start_soon(self._stream, request)
+                self._nursery.start_soon(self._send_stream_request, request)
         if events := self._core.events():
             self._report(events)
-        standing = (self._core.contacted, self._core.left, self._core.taken_by is not None)
-        if standing != self._standing:
-            self._standing = standing
-            self._changed.set()
-            self._changed = trio.Event()
+        flags = (self._core.contacted, self._core.left, self._core.taken_by is not None)
+        if flags != self._flags:
+            self._flags = flags
+            self._flags_changed.set()
+            self._flags_changed = trio.Event()
         due_s = self._due_s()
         if due_s != self._alarm_s:
             self._alarm_s = due_s
             self._alarm.set(self._deadline())
 
     def _report(self, events: list[Event]) -> None:
-        for send, keys in self._subscribers.items():
+        """Deliver events to the subscribers. One that has fallen behind misses updates, but no membership event."""
+        for channel, keys in self._subscribers.items():
             unread = None
             for event in events:
                 is_update = event.kind == "updated"
                 if is_update and keys and event.key not in keys:
                     continue
                 if unread is None:
-                    unread = send.statistics().current_buffer_used
+                    unread = channel.statistics().current_buffer_used
                 if not is_update or unread < EVENTS_BEHIND:
-                    send.send_nowait(event)
+                    channel.send_nowait(event)
                     unread += 1
 
     def _due_s(self) -> float:
         """Return the time of the core's next timer or of the next delayed datagram, whichever is earlier."""
-        timer_s, held_s = self._core.next_timer(), self._udp.due_s()
+        timer_s = self._core.next_timer()
+        held_s = self._udp.due_s()
         return held_s if timer_s is None else min(timer_s, held_s)
 
     def _deadline(self) -> float:
         """Convert the next wake-up time from the gossip clock to trio's clock."""
         return math.inf if self._alarm_s == math.inf else trio.current_time() + max(0.0, self._alarm_s - self._clock())
 
-    async def _stream(self, request: StreamRequest) -> None:
+    async def _send_stream_request(self, request: StreamRequest) -> None:
         """Send one of the core's stream requests, with a timeout, and pass the response back to the core."""
         answer: bytes | None = None
         if self._exchange is not None:
             with trio.move_on_after(STREAM_TIMEOUT_S):
-                async with self._streams:
+                async with self._stream_limiter:
                     try:
                         answer = bytes(await self._exchange(request.address, request.site, request.data))
                     except Exception:  # any error of the transport counts as no response
                         self._errors["stream_errors"] += 1
         self._core.stream_answered(request.token, answer, self._clock())
-        self._pump()
+        self._flush()
 
     def _check_name(self) -> None:
         if self._core.taken_by is not None:
@@ -355,16 +379,16 @@ class Gossip:
             )
 
     def _close(self) -> None:
-        for send in list(self._subscribers):
-            send.close()
+        for channel in list(self._subscribers):
+            channel.close()
         self._subscribers.clear()
         self._udp.close()
 
 
 def open_udp(config: GossipConfig, sock: socket.socket | trio.socket.SocketType | None = None) -> Udp:
     """Open the default socket of `open_gossip`. Raises AddressInUse or ConfigError."""
-    own = bind(config.address) if sock is None else duplicate(sock)
-    return Udp(own, config.clock or trio.current_time, delays=config.delays, cut=config.cut)
+    bound = bind(config.address) if sock is None else duplicate(sock)
+    return Udp(bound, config.clock or trio.current_time, delays=config.delays, cut=config.cut)
 
 
 @asynccontextmanager
@@ -380,14 +404,21 @@ async def open_gossip(
 ) -> AsyncIterator[Gossip]:
     """Run a gossip peer for the duration of the `async with` block.
 
-    `sock` is an already bound UDP socket (trio's or the standard library's; a duplicate is used, the caller keeps and
-    closes the original); without it one is bound to `config.address`. `datagrams` replaces the socket, and `alarm`
-    replaces trio's timeouts. `sealer` encrypts the datagrams. `prover` signs this site's claims and entries and
-    verifies those of other sites. `exchange(address, site, request)` sends a request over a stream and returns the
-    response; without it everything goes over datagrams.
+    To other peers, the end of the block looks like a crash. Call `Gossip.leave` first to leave gracefully.
 
-    To other peers, exiting the block looks like a crash; call `leave` first to leave gracefully. Raises AddressInUse if
-    the port is taken, ConfigError if the address cannot be listened on.
+    Args:
+        config: The site's name, its address, its seeds and the protocol's timing.
+        sock: A bound UDP socket, of trio or of the standard library. The peer uses a duplicate, so the caller still
+            closes the original. By default a new socket is bound to `config.address`.
+        datagrams: Carries the datagrams in place of a socket.
+        alarm: Wakes the peer in place of trio's timeouts.
+        sealer: Encrypts and authenticates the datagrams.
+        prover: Signs this site's claims and entries, and verifies those of other sites.
+        exchange: Sends a request over a stream and returns the response. Without it, only datagrams are used.
+
+    Raises:
+        AddressInUse: The port is taken.
+        ConfigError: The peer cannot listen on the address.
     """
     udp = datagrams or open_udp(config, sock)
     core = GossipCore(config, udp.address, sealer, prover, streaming=exchange is not None)

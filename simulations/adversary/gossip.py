@@ -17,7 +17,7 @@ from typing import Any
 from mesh.daemon.network.view import MeshView
 from mesh.gossip.config import MAX_COUNTER, MAX_STREAM_BYTES, PAGE_BYTES
 from mesh.gossip.core import Event, StreamRequest
-from mesh.gossip.membership.own import Own
+from mesh.gossip.membership.interfaces import Network
 from mesh.gossip.protocol.codec import pack_message, pack_sender
 from mesh.gossip.protocol.fingerprint import BUCKET_BYTES, LEAVES, NAME_BYTES, PRINT_BYTES, ROW_BYTES
 from mesh.gossip.protocol.members import Claim
@@ -153,14 +153,14 @@ class AdversaryWorld:
         """A site's own signed claim that it is alive. Every member has received it, so a liar can reuse it."""
         node = self.net.nodes.get(site)
         incarnation = 1 if node is None else next(m.incarnation for m in node.core.members() if m.site == site)
-        return self._proofs[site].prove(Claim(site, self.members[site].address, "alive", incarnation))
+        return self._proofs[site].sign_claim(Claim(site, self.members[site].address, "alive", incarnation))
 
     def tell(self, target: str, *messages: Message, source: GossipNode | None = None, **head: Any) -> None:
         """Send gossip messages to `target`, signed with the attacker's key.
 
         `head` falsifies fields of the attacker's claim about itself, which the datagram's header carries.
         """
-        own = self._proofs[self.liar.site].prove(self.claim(self.liar.site)._replace(**head))
+        own = self._proofs[self.liar.site].sign_claim(self.claim(self.liar.site)._replace(**head))
         sender = Sender(*own[:2], own.incarnation, own.state == "left", self.chance.randbytes(PRINT_BYTES), own.proof)
         data = self.liar.codec.join(
             pack_sender(sender),
@@ -353,8 +353,10 @@ def _helps(world: AdversaryWorld, answer: Callable[[int], Message]) -> None:
     for liar in world.liars:
         prober = world.net.nodes[liar.site].core._swim.prober
 
-        def relay(asker: str, source: str, request: PingRequest, now: float, own: Own = prober._own) -> None:
-            own.send(source, answer(request.seq))
+        def relay(
+            asker: str, source: str, request: PingRequest, now: float, network: Network = prober._local.network
+        ) -> None:
+            network.send(source, answer(request.seq))
 
         prober.relay = relay  # type: ignore[method-assign]
 

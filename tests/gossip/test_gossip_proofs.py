@@ -55,7 +55,7 @@ def core(site: str = "me", *, streaming: bool = False) -> GossipCore:
 
 def claim(site: str, *, state: str = "alive", incarnation: int = 1, address: str = "") -> Claim:
     """A claim that is what its subject says."""
-    return Proofs("test", Named(site)).prove(Claim(site, address or f"{site}:1", state, incarnation))
+    return Proofs("test", Named(site)).sign_claim(Claim(site, address or f"{site}:1", state, incarnation))
 
 
 def head(site: str, incarnation: int = 1, *, left: bool = False) -> Sender:

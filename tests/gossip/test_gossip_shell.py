@@ -213,7 +213,7 @@ async def test_a_stream_that_fails_or_hangs_is_given_up(autojump_clock):
     async with open_gossip(GossipConfig("a"), exchange=exchange) as one:
         for site in ("fails", "hangs"):
             assert one._core.ask("127.0.0.1:9", site, [Ping(1, site)])
-        one._pump()
+        one._flush()
         await trio.sleep(1.0)
         assert (one.counters()["stream_errors"], one.counters()["streams_failed"]) == (1, 1)
         await trio.sleep(10.0)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from types import SimpleNamespace
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -20,7 +21,7 @@ from simulations.network import VirtualNetwork
 
 
 class Bench:
-    """One `Swim` by hand: what it sends is kept, time passes when told."""
+    """One `Swim` with its network, signer and observer. It keeps what is sent, and time passes when told."""
 
     def __init__(
         self,
@@ -36,11 +37,22 @@ class Bench:
             GossipConfig("me", address="me:1", rng=random.Random(1), timing=timing or Timing()),
             "me:1",
             self.timers,
-            send=lambda address, message: self.sent.append((address, message)),
-            emit=lambda kind, site: self.events.append((kind, site)),
-            pack=pack_message,
-            gone=lambda _: None,
-            answered=answered,
+            network=SimpleNamespace(
+                send=lambda address, message: self.sent.append((address, message)),
+                send_over_stream=lambda address, site, messages: False,
+                reaches=lambda helper, target: None,
+                estimate_rtt_s=lambda site: None,
+            ),
+            signer=SimpleNamespace(
+                sign_claim=lambda claim: claim,
+                sign_ack=lambda asker, seq: b"",
+                verify_ack=lambda site, asker, seq, proof: answered(site, seq, proof),
+            ),
+            observer=SimpleNamespace(
+                on_event=lambda kind, site: self.events.append((kind, site)),
+                on_site_changed=lambda site: None,
+                on_site_removed=lambda site: None,
+            ),
         )
         self.swim.start(self.now, [])
         for other in others:
@@ -101,7 +113,7 @@ def test_the_target_of_an_indirect_probe_may_answer_itself_and_nobody_else_for_i
     assert bench.swim.peers["x"].probe is not None
     bench.swim.prober.ack(bench.sender("x"), Ack(request.seq), bench.now)
     assert bench.swim.peers["x"].probe is None
-    assert bench.swim.peers["x"].guides == ("helper",)
+    assert bench.swim.peers["x"].good_helpers == ("helper",)
 
 
 def test_a_helper_is_believed_only_with_the_targets_signature():
@@ -144,7 +156,7 @@ def test_a_helper_passes_on_what_it_hears():
 
 def accused(bench: Bench) -> set[str]:
     """Whom it accuses in what it passes on."""
-    told = b"".join(bench.swim.own.rumours.take(100_000))
+    told = b"".join(bench.swim.local.rumours.take(100_000))
     return {site for site in bench.swim.peers if pack_message(Rumour(bench.swim.peers[site].claim("me"))) in told}
 
 
@@ -155,7 +167,7 @@ def until_suspect(bench: Bench) -> None:
 
 def test_who_has_no_witness_asks_others_and_then_accuses_nobody():
     bench = Bench(*"abcdefghijkl")
-    bench.swim.own.rumours.take(100_000)
+    bench.swim.local.rumours.take(100_000)
     until_suspect(bench)  # nobody answers anything
     first = bench.events[-1][1]
     asked = [address for address, message in bench.sent if type(message) is PingRequest and message.target == first]
@@ -166,7 +178,7 @@ def test_who_has_no_witness_asks_others_and_then_accuses_nobody():
 
 def test_who_has_a_witness_accuses():
     bench = Bench(*"abcdefghijkl")
-    bench.swim.own.rumours.take(100_000)
+    bench.swim.local.rumours.take(100_000)
     while not any(kind == "suspect" for kind, _ in bench.events):
         bench.run(0.01)
         for address, message in bench.sent:
@@ -180,7 +192,7 @@ def test_who_has_a_witness_accuses():
 
 def test_a_suspicion_is_said_as_soon_as_there_is_a_witness():
     bench = Bench(*"abcdef")
-    bench.swim.own.rumours.take(100_000)
+    bench.swim.local.rumours.take(100_000)
     until_suspect(bench)
     suspect = bench.events[-1][1]
     assert not accused(bench)
@@ -236,10 +248,10 @@ def test_a_sign_of_life_acquits_and_the_same_accuser_is_not_heard_again():
 def test_a_name_is_given_up_at_the_word_of_its_holder_only():
     bench = Bench("a")
     bench.swim.names.taken(Sender("a", "a:1", 1, False, bytes(8)), NameConflict("x:1"), bench.now)
-    assert bench.swim.own.taken_by is None
+    assert bench.swim.local.taken_by is None
     assert bench.to("x", Ping)  # asked
     bench.swim.names.taken(Sender("me", "x:1", 1, False, bytes(8)), NameConflict("x:1"), bench.now)
-    assert bench.swim.own.taken_by == "x:1"
+    assert bench.swim.local.taken_by == "x:1"
 
 
 def test_the_book_of_the_absent_is_bounded(monkeypatch):

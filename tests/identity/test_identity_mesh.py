@@ -210,7 +210,7 @@ def test_what_the_old_key_of_a_site_said_is_not_believed_again(mesh, cluster):
     mesh.start(cluster.join("rome"), "oslo")
     mesh.start(cluster.join("lima"), "oslo")
     mesh.net.run_until(mesh.net.agreed, 10.0)
-    said = oslo.core._claim("lima")
+    said = oslo.core._swim.claim("lima")
     drop_revoked(mesh, "lima", "oslo", "rome")
     mesh.net.crash("lima")
     mesh.start(again(cluster, "lima"), "oslo", address="elsewhere:7700")
@@ -219,7 +219,7 @@ def test_what_the_old_key_of_a_site_said_is_not_believed_again(mesh, cluster):
     rome = mesh.net.nodes["rome"].core
     before = rome.counters["forged"]
     for claim in (said, said._replace(state="dead")):
-        oslo.core._swim.own.send(mesh.net.nodes["rome"].address, Rumour(claim))
+        oslo.core._network.send(mesh.net.nodes["rome"].address, Rumour(claim))
     mesh.net.settle(oslo)
     mesh.net.run_for(3.0)
     assert set(states(mesh, "lima").values()) == {"alive"}

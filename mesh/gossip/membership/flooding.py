@@ -14,7 +14,7 @@ import math
 from typing import Final
 
 from mesh.gossip.config import MAX_COUNTER
-from mesh.gossip.membership.own import Own
+from mesh.gossip.membership.local_node import LocalNode
 from mesh.gossip.protocol.members import SUSPECT, Claim
 from mesh.gossip.protocol.messages import Flood
 
@@ -29,8 +29,8 @@ REMEMBERED: Final = 1024
 class Flooder:
     """Starts floods, and passes each on once to every live member."""
 
-    def __init__(self, own: Own) -> None:
-        self._own = own
+    def __init__(self, local: LocalNode) -> None:
+        self._local = local
         #: The highest attempt of each (site, incarnation, is_suspected), and when it was passed on. The oldest first.
         self._passed: dict[tuple[str, int, bool], tuple[int, float]] = {}
 
@@ -43,15 +43,16 @@ class Flooder:
 
     def pass_on(self, flood: Flood, now: float, source: str = "") -> None:
         """Send a flood to the live members but `source`, if it is new here."""
-        own, key = self._own, flood[:3]
-        others = own.roster.live()
+        local = self._local
+        key = flood[:3]
+        others = local.roster.live()
         attempt, passed_s = self._passed.get(key, (0, -math.inf))
         # The gap bounds what a member can make the others send.
-        if own.quiet or len(others) > MAX_OTHERS or flood.attempt <= attempt or now - passed_s < GAP_S / 2:
+        if local.has_stopped or len(others) > MAX_OTHERS or flood.attempt <= attempt or now - passed_s < GAP_S / 2:
             return
         self._passed[key] = flood.attempt, now
         if len(self._passed) > REMEMBERED:
             del self._passed[next(iter(self._passed))]
         for peer in others:
             if peer.site != source:
-                own.send(peer.address, flood)
+                local.network.send(peer.address, flood)

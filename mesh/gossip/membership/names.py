@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from mesh.gossip.membership.own import Own
+from mesh.gossip.membership.local_node import LocalNode
 from mesh.gossip.membership.probing import Prober
 from mesh.gossip.protocol.members import MemberState
 from mesh.gossip.protocol.messages import NameConflict, Sender
@@ -43,9 +43,9 @@ class Namesakes:
 class NameConflicts:
     """Resolves conflicts between two processes that use the same site name."""
 
-    def __init__(self, own: Own, prober: Prober, *, declare_dead: Callable[[MemberState, float], None]) -> None:
+    def __init__(self, local: LocalNode, prober: Prober, *, declare_dead: Callable[[MemberState, float], None]) -> None:
         """Take the callback `declare_dead(peer, now)`, for a name's holder that is silent at its old address."""
-        self._own = own
+        self._local = local
         self._prober = prober
         self._declare_dead = declare_dead
         self.namesakes = Namesakes()
@@ -68,7 +68,7 @@ class NameConflicts:
             if probes < QUESTIONS and peer.live:
                 probes += 1
                 self._prober.ping(peer.address, peer.site, then, "contest", claimant=claimant)
-                peer.contest = self._own.timers.at(then + probe_timeout_s, ask, postponable=True)
+                peer.contest = self._local.timers.at(then + probe_timeout_s, ask, postponable=True)
                 return
             peer.contest = None
             if peer.live:
@@ -85,27 +85,27 @@ class NameConflicts:
                 self.namesakes.note(peer.site, peer.address, claimant, now)
             peer.defended_s = now
             if claimant:
-                self._own.send(claimant, NameConflict(peer.address))
+                self._local.network.send(claimant, NameConflict(peer.address))
 
     def namesake(self, sender: Sender, source: str, now: float) -> None:
         """Send `NameConflict` to a process that pinged us under our own name from another address."""
-        if sender.address != self._own.address and not sender.left and not self._own.left:
-            self.namesakes.note(sender.site, self._own.address, sender.address, now)
-            self._own.send(source, NameConflict(self._own.address))
+        if sender.address != self._local.address and not sender.left and not self._local.left:
+            self.namesakes.note(sender.site, self._local.address, sender.address, now)
+            self._local.network.send(source, NameConflict(self._local.address))
 
     def taken(self, sender: Sender, message: NameConflict, now: float) -> None:
         """Handle a report that another live peer has our name, and give the name up if we started recently.
 
         Only a signed message from that peer itself counts. A third party's report only makes us ping that peer.
         """
-        if message.address == self._own.address:
+        if message.address == self._local.address:
             return
-        if sender.site != self._own.site or sender.address != message.address:
+        if sender.site != self._local.site or sender.address != message.address:
             if now - self._probed_s >= ASK_GAP_S:
                 self._probed_s = now
-                self._prober.ping(message.address, self._own.site, now, "plain")
+                self._prober.ping(message.address, self._local.site, now, "plain")
             return
-        self.namesakes.note(sender.site, sender.address, self._own.address, now)
-        self._own.emit("conflict", self._own.site)
+        self.namesakes.note(sender.site, sender.address, self._local.address, now)
+        self._local.observer.on_event("conflict", self._local.site)
         if now - self._started_s < NEWCOMER_S:
-            self._own.taken_by = message.address
+            self._local.taken_by = message.address

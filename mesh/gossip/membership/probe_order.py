@@ -5,16 +5,16 @@ So every member is probed within 2n - 1 ticks, and the cost of a tick does not g
 
 from __future__ import annotations
 
-from mesh.gossip.membership.own import Own
+from mesh.gossip.membership.local_node import LocalNode
 from mesh.gossip.protocol.members import MemberState
 
 
 class ProbeOrder:
     """Chooses the member to probe next."""
 
-    def __init__(self, own: Own) -> None:
-        """Start with an empty probe order. `own` provides the member list and the random generator."""
-        self._own = own
+    def __init__(self, local: LocalNode) -> None:
+        """Start with an empty probe order. `local` provides the member list and the random generator."""
+        self._local = local
         self._order: list[str] = []
         self._listed: set[str] = set()
         self._last_target = ""
@@ -23,13 +23,13 @@ class ProbeOrder:
         """Add a member to the probe order, at a random position in the current round."""
         if peer.site not in self._listed:
             self._listed.add(peer.site)
-            place = int(self._own.rng.random() * (len(self._order) + 1))
+            place = int(self._local.rng.random() * (len(self._order) + 1))
             self._order.append(peer.site)
             self._order[place], self._order[-1] = self._order[-1], self._order[place]
 
     def next(self) -> MemberState | None:
         """Return the next member to probe, or None. No member comes twice in a row unless it is the only one."""
-        roster = self._own.roster
+        roster = self._local.roster
         for _ in range(2):
             while self._order:
                 site = self._order.pop()
@@ -40,7 +40,7 @@ class ProbeOrder:
                     return peer
             self._order = [peer.site for peer in roster.live()]
             self._listed = set(self._order)
-            self._own.rng.shuffle(self._order)
+            self._local.rng.shuffle(self._order)
             if len(self._order) > 1 and self._order[-1] == self._last_target:
                 self._order[0], self._order[-1] = self._order[-1], self._order[0]
         return None

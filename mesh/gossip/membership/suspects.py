@@ -1,32 +1,39 @@
-"""Suspected members: probes them, notifies them of the suspicion, and declares them dead when it times out.
+"""What happens between the suspicion of a member and its death.
 
-The timeout is Lifeguard's (`suspicion`). When it expires, a suspect is declared dead only if our own probe has failed
-since, and our own connectivity is not to blame. A site that receives from almost nobody waits longer, or follows the
-verdicts of other members.
+`verdicts` hands each new suspect to this module, which does three things:
+
+- It runs the suspicion's timeout, which shrinks as more members accuse the suspect (`protocol.suspicion`).
+- It keeps telling the suspect about the suspicion, so that a living one can refute it (Lifeguard's buddy system).
+- When the timeout expires, it has `verdicts` declare the suspect dead, provided that our own probe of it has failed
+  too. Otherwise it probes again.
+
+A peer that has no witness, or that hears from few of its helpers, may itself be the one that is cut off. It waits much
+longer, unless several other members have declared the suspect dead.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from mesh.gossip import config
 from mesh.gossip.membership.flooding import Flooder
-from mesh.gossip.membership.own import Own
+from mesh.gossip.membership.local_node import LocalNode
 from mesh.gossip.membership.probing import Prober
 from mesh.gossip.protocol.members import SUSPECT, MemberState
 from mesh.gossip.protocol.messages import Rumour
 from mesh.gossip.protocol.suspicion import Suspicion
 
-#: With poor connectivity or no witness, a member is declared dead only after `CLOUDED_S` of silence, or once
-#: `CLOUDED_VERDICTS` others have declared it dead. `ALONE_S` applies instead if nothing at all was received for a third
-#: of that time: then we cannot receive, or really are alone.
-CLOUDED_S = 60.0
+#: If the fault may be ours, a suspect is declared dead only after it has been silent for this long.
+DOUBT_S = 60.0
+#: This shorter time applies if nobody has sent us anything for a third of it: we cannot receive, or really are alone.
 ALONE_S = 30.0
-CLOUDED_VERDICTS = 3
-#: Our own paths can only be judged with at least this many helpers.
-CLOUDED_MIN = 4
+#: Neither wait applies once this many other members have declared the suspect dead.
+CONVINCING_VERDICTS = 3
+#: With fewer other live members than this, there are too few helpers to tell whether the fault is ours.
+MIN_MEMBERS_FOR_DOUBT = 4
 #: From this many members on, checks of an accused site are spread over time, so that they do not come as one burst.
-CROWD = 64
+LARGE_MESH = 64
 #: Each time a site returns after being wrongly declared dead, its suspicion timeout quadruples, up to this.
 MAX_FLOOR_S = 60.0
 
@@ -35,68 +42,89 @@ class Suspects:
     """Tracks the members suspected of having failed, and the timeouts after which they are declared dead."""
 
     def __init__(
-        self, own: Own, prober: Prober, flooder: Flooder, *, declare_dead: Callable[[MemberState, float], None]
+        self, local: LocalNode, prober: Prober, flooder: Flooder, *, declare_dead: Callable[[MemberState, float], None]
     ) -> None:
         """Take the callback `declare_dead(peer, now)`, for a suspicion that has timed out and is confirmed."""
-        self._own = own
+        self._local = local
         self._prober = prober
         self._flooder = flooder
         self._declare_dead = declare_dead
 
-    def suspect(self, peer: MemberState, accuser: str, now: float, *, said: bool) -> None:
-        """Start the suspicion timeout of a new suspect, and probe it. `said`: whether we gossip the suspicion."""
-        own, t = self._own, self._own.t
-        others = len(own.roster.live()) - 1  # that could confirm
-        if t.fixed:
-            wanted = t.confirmations if others - 1 >= t.confirmations else 0
-            min_s = t.suspicion_mult * config.spread(len(own.roster) + 1) * t.probe_interval_s
+    def suspect(self, peer: MemberState, accuser: str, now: float, *, is_announced: bool) -> None:
+        """Start the timeout of a new suspect, and probe it unless we are the accuser.
+
+        `is_announced` says whether we have gossiped an accusation of our own.
+        """
+        local = self._local
+        possible_confirmers = len(local.roster.live()) - 1
+        suspicion = self._new_suspicion(peer, accuser, possible_confirmers, now)
+        suspicion.is_announced = is_announced
+        peer.suspicion = suspicion
+        self._set_timer(peer, suspicion, now)
+        if local.mimics_memberlist:
+            return
+        if accuser != local.site and peer.probe is None:  # probe it early, instead of waiting for its turn
+            if possible_confirmers >= LARGE_MESH:
+                delay_s = local.rng.random() * suspicion.min_s / 2
+                peer.buddy_timer = local.timers.at(now + delay_s, partial(self._probe_suspect, peer))
+                return
+            self._prober.probe(peer, now)
+        self._remind_at(peer, now + local.timing.buddy_s)
+
+    def _new_suspicion(self, peer: MemberState, accuser: str, possible_confirmers: int, now: float) -> Suspicion:
+        """Choose the bounds of a suspect's timeout, and the number of confirmations that give the shortest."""
+        local = self._local
+        timing = local.timing
+        if local.mimics_memberlist:
+            confirmations = timing.confirmations if possible_confirmers > timing.confirmations else 0
+            min_s = timing.suspicion_mult * config.spread(len(local.roster) + 1) * timing.probe_interval_s
             lone_s = min_s
         else:
-            wanted = min(t.confirmations, others)
-            min_s = max(t.suspicion_floor_s, 3 * self._prober.path_s(peer))
-            min_s = min(max(min_s, MAX_FLOOR_S), min_s * 4**peer.returns)
-            # With two sites nobody can confirm: use a wait half way between the shortest and the longest.
-            lone_s = min_s * (1 + t.suspicion_spread) / 2
-        max_s = min_s * t.suspicion_spread
-        peer.suspicion = Suspicion(now, accuser=accuser, wanted=wanted, min_s=min_s, max_s=max_s, lone_s=lone_s)
-        peer.suspicion.said = said
-        self._set_timer(peer, peer.suspicion, now)
-        if t.fixed:
-            return
-        if accuser != own.site and peer.probe is None:  # probe it now, instead of waiting for its turn
-            if others < CROWD:
-                self._prober.probe(peer, now)
-            else:
-                peer.chore = own.timers.at(now + own.rng.random() * min_s / 2, lambda then: self._check(peer, then))
-                return
-        peer.chore = own.timers.at(now + t.buddy_s, lambda then: self._buddy(peer, then))
+            confirmations = min(timing.confirmations, possible_confirmers)
+            usual_min_s = max(timing.suspicion_floor_s, 3 * self._prober.base_timeout_s(peer))
+            min_s = min(max(usual_min_s, MAX_FLOOR_S), usual_min_s * 4**peer.false_deaths)
+            # With two sites nobody can confirm, so the timeout lies half way between the shortest and the longest.
+            lone_s = min_s * (1 + timing.suspicion_spread) / 2
+        max_s = min_s * timing.suspicion_spread
+        return Suspicion(now, accuser=accuser, wanted=confirmations, min_s=min_s, max_s=max_s, lone_s=lone_s)
 
-    def _check(self, peer: MemberState, now: float) -> None:
-        if peer.state == SUSPECT and not self._own.quiet:
+    def _probe_suspect(self, peer: MemberState, now: float) -> None:
+        """Start the probe and the reminders that `suspect` has put off in a large mesh."""
+        if peer.state == SUSPECT and not self._local.has_stopped:
             if peer.probe is None:
                 self._prober.probe(peer, now)
-            peer.chore = self._own.timers.at(now + self._own.t.buddy_s, lambda then: self._buddy(peer, then))
+            self._remind_at(peer, now + self._local.timing.buddy_s)
 
-    def _buddy(self, peer: MemberState, now: float) -> None:
+    def _remind_at(self, peer: MemberState, when_s: float) -> None:
+        peer.buddy_timer = self._local.timers.at(when_s, partial(self._remind_suspect, peer))
+
+    def _remind_suspect(self, peer: MemberState, now: float) -> None:
         """Keep pinging a suspect with the suspicion attached, so that it can refute (Lifeguard's buddy system)."""
-        own, suspicion = self._own, peer.suspicion
-        if peer.state == SUSPECT and suspicion is not None and not own.quiet:
+        local = self._local
+        suspicion = peer.suspicion
+        if peer.state == SUSPECT and suspicion is not None and not local.has_stopped:
             self._prober.ping(peer.address, peer.site, now, "plain")
-            own.send(peer.address, Rumour(peer.claim(own.site)))
+            local.network.send(peer.address, Rumour(peer.claim(local.site)))
             self._flooder.start(peer.claim(), now)
             # The longer the wait, the rarer the pings.
-            gap_s = max(own.t.buddy_s, (now - suspicion.started_s) / 8)
-            peer.chore = own.timers.at(now + gap_s, lambda then: self._buddy(peer, then))
+            gap_s = max(local.timing.buddy_s, (now - suspicion.started_s) / 8)
+            self._remind_at(peer, now + gap_s)
 
-    def confirm(self, peer: MemberState, accuser: str, now: float, *, aloud: bool = True) -> None:
-        """Add an accuser, possibly this site, and shorten the suspicion timeout. With `aloud`, gossip that once."""
+    def confirm(self, peer: MemberState, accuser: str, now: float, *, announce: bool = True) -> None:
+        """Add an accuser, which may be this site, and shorten the suspect's timeout.
+
+        If `announce` is set, the accusation is gossiped, but only once. That includes an earlier accusation of ours
+        that we kept to ourselves for lack of a witness.
+        """
         suspicion = peer.suspicion
         if suspicion is None:
             return
-        ours, is_new = accuser == self._own.site, suspicion.confirm(accuser)
-        if aloud and (is_new or (ours and not suspicion.said and accuser in suspicion.accusers)):
-            suspicion.said |= ours
-            self._own.tell(peer.claim(accuser))
+        is_own_accusation = accuser == self._local.site
+        is_new = suspicion.confirm(accuser)
+        was_withheld = is_own_accusation and not suspicion.is_announced and accuser in suspicion.accusers
+        if announce and (is_new or was_withheld):
+            suspicion.is_announced |= is_own_accusation
+            self._local.gossip(peer.claim(accuser))
         if is_new:
             self._set_timer(peer, suspicion, now)
 
@@ -104,28 +132,27 @@ class Suspects:
         if suspicion.timer is not None:
             suspicion.timer.cancel()
         due_s = max(now, suspicion.deadline_s)
-        suspicion.timer = self._own.timers.at(due_s, lambda then: self._judge(peer, suspicion, then), postponable=True)
+        suspicion.timer = self._local.timers.at(due_s, partial(self._on_timeout, peer, suspicion), postponable=True)
 
-    def _judge(self, peer: MemberState, suspicion: Suspicion, now: float) -> None:
+    def _on_timeout(self, peer: MemberState, suspicion: Suspicion, now: float) -> None:
         """Handle an expired suspicion timeout: declare the suspect dead, or probe again if the evidence is too weak."""
-        own = self._own
+        local = self._local
         if peer.suspicion is not suspicion or peer.state != SUSPECT:
             return
-        if not own.t.fixed and (not suspicion.checked or self._doubtful(peer, suspicion, now)):
-            if peer.probe is None:
-                self._prober.probe(peer, now)
-            wait_s = max(self._prober.probe_timeout_s(peer) / 2, (now - suspicion.deadline_s) / 4)
-            suspicion.timer = own.timers.at(
-                now + wait_s, lambda then: self._judge(peer, suspicion, then), postponable=True
-            )
+        if local.mimics_memberlist or (suspicion.own_probe_failed and not self._may_be_our_fault(peer, suspicion, now)):
+            self._declare_dead(peer, now)
             return
-        self._declare_dead(peer, now)
+        if peer.probe is None:
+            self._prober.probe(peer, now)
+        overdue_s = now - suspicion.deadline_s
+        wait_s = max(self._prober.probe_timeout_s(peer) / 2, overdue_s / 4)
+        suspicion.timer = local.timers.at(now + wait_s, partial(self._on_timeout, peer, suspicion), postponable=True)
 
-    def _doubtful(self, peer: MemberState, suspicion: Suspicion, now: float) -> bool:
+    def _may_be_our_fault(self, peer: MemberState, suspicion: Suspicion, now: float) -> bool:
         """Whether our own poor connectivity may explain the suspect's silence."""
-        clear = suspicion.witnessed and not self._own.clouded
-        if clear or len(self._own.roster.live()) < CLOUDED_MIN:
+        is_reliable = suspicion.witnessed and not self._local.has_poor_connectivity
+        if is_reliable or len(self._local.roster.live()) < MIN_MEMBERS_FOR_DOUBT:
             return False
         silent_s = now - max(peer.alive_s, suspicion.started_s)
-        allowed_s = ALONE_S if now - self._own.received_s > ALONE_S / 3 else CLOUDED_S
-        return silent_s < allowed_s and len(suspicion.verdicts) < CLOUDED_VERDICTS
+        required_s = ALONE_S if now - self._local.received_s > ALONE_S / 3 else DOUBT_S
+        return silent_s < required_s and len(suspicion.declared_dead_by) < CONVINCING_VERDICTS

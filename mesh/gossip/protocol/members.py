@@ -9,7 +9,8 @@ from mesh.gossip.protocol.rtt import RttWindow
 from mesh.gossip.protocol.suspicion import Suspicion
 from mesh.gossip.protocol.timers import Timer
 
-ALIVE, SUSPECT, DEAD, LEFT = STATES = ("alive", "suspect", "dead", "left")
+STATES = ("alive", "suspect", "dead", "left")
+ALIVE, SUSPECT, DEAD, LEFT = STATES
 
 _LIVE = frozenset({ALIVE, SUSPECT})
 
@@ -53,14 +54,19 @@ BROKEN_MISSES = 4
 class Reach:
     """The state of the direct path to a member, in each direction. A broken path does not make the member dead.
 
-    `sent` and `answered` count direct pings. Times are on our clock, -inf for never.
+    Times are on our clock, and -inf means never.
     """
 
+    #: How many direct pings we have sent, and how many of them the member has answered.
     sent: int = 0
     answered: int = 0
+    #: How many direct pings in a row have gone unanswered.
     misses: int = 0
+    #: When the last direct ack arrived.
     answered_s: float = float("-inf")
+    #: When the member's last datagram of any kind arrived.
     received_s: float = float("-inf")
+    #: When the current run of misses began.
     missing_s: float = float("-inf")
 
     def missed(self, now: float) -> None:
@@ -73,7 +79,8 @@ class Reach:
         """Record an answered direct ping, which shows that both directions work."""
         self.answered += 1
         self.misses = 0
-        self.answered_s = self.received_s = now
+        self.answered_s = now
+        self.received_s = now
 
     @property
     def broken(self) -> bool:
@@ -97,52 +104,69 @@ class Reach:
 
 @dataclass(slots=True)
 class Probe:
-    """A probe of a member in progress: first a direct ping, then indirect pings through helpers and one over a
-    stream.
-    """
+    """A probe of the member `site` that is in progress. `mesh.gossip.membership.probing` describes its rounds."""
 
     site: str
     started_s: float = 0.0
+    #: The timeout of the current round.
     timer: Timer | None = None
+    #: The members that we have asked to ping the site for us.
     helpers: list[str] = field(default_factory=list)
     #: The helpers that reported that they could not reach the member either: our witnesses.
     nacked: set[str] = field(default_factory=set)
     #: Whether a second set of helpers was asked, because none of the first responded.
-    again: bool = False
+    has_asked_again: bool = False
 
 
 @dataclass(slots=True)
 class MemberState:
-    """This peer's record of another member: its state, measurements and timers."""
+    """This peer's record of another member. Times are on our clock, and -inf means never."""
 
     site: str
     address: str
+    #: One of `STATES`. Change it with `Roster.set_state`.
     state: str
     incarnation: int
+    #: The member's signature on its address and incarnation, which we pass on with every claim about it.
     proof: bytes = b""
+    #: The round trips of the latest direct pings.
     rtt: RttWindow = field(default_factory=RttWindow)
     reach: Reach = field(default_factory=Reach)
+    #: Our probe of the member, while one is in progress.
     probe: Probe | None = None
+    #: The timeout and the accusers, while the member is suspect.
     suspicion: Suspicion | None = None
+    #: The timeout of our ping to the member, while another process claims its name.
     contest: Timer | None = None
+    #: When the member last answered such a ping, and so kept its name.
     defended_s: float = float("-inf")
-    chore: Timer | None = None
+    #: The timer that next tells a suspect that it is suspected.
+    buddy_timer: Timer | None = None
+    #: The timer that next retries a failed direct path.
     recheck: Timer | None = None
+    #: The timer that removes a dead or departed member from the roster.
     reaper: Timer | None = None
+    #: How many of the quick first pings to a new member remain to be sent.
     greetings: int = 0
     #: When we last had evidence that the member is alive, directly or through a helper.
     alive_s: float = float("-inf")
+    #: When `Verdicts` last told the member about an accusation.
     notified_s: float = float("-inf")
+    #: When the member was last declared dead, or left.
     died_s: float = float("-inf")
     #: How often the member came back after being wrongly declared dead.
-    returns: int = 0
-    guides: tuple[str, ...] = ()
+    false_deaths: int = 0
+    #: The helpers that have reached the member for us, the latest first.
+    good_helpers: tuple[str, ...] = ()
     #: The accusers that our own probe proved wrong at this incarnation.
     acquitted: frozenset[str] = frozenset()
+    #: When a sign of life last cleared the member of a suspicion.
     acquitted_s: float = float("-inf")
+    #: How many times in close succession that has happened.
     acquittals: int = 0
     #: A member that was cleared repeatedly is not suspected again until this time.
-    spared_s: float = float("-inf")
+    spared_until_s: float = float("-inf")
+    #: The last result of `member`, which is reused until it is out of date.
     _member: Member | None = field(default=None, init=False, repr=False, compare=False)
 
     @property
@@ -158,5 +182,6 @@ class MemberState:
         """Return the public, immutable view of this member."""
         last = self._member
         if not last or last.state != self.state or last.incarnation != self.incarnation or last.address != self.address:
-            last = self._member = Member(self.site, self.address, self.state, self.incarnation)
+            last = Member(self.site, self.address, self.state, self.incarnation)
+            self._member = last
         return last

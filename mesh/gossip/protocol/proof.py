@@ -110,7 +110,7 @@ class Proofs:
         self._held: dict[tuple[str, str, int, bool], tuple[bytes, bytes]] = {}
         self._keys: dict[str, bytes] = {}
 
-    def prove(self, claim: Claim) -> Claim:
+    def sign_claim(self, claim: Claim) -> Claim:
         """Return this site's own membership record with its signature attached."""
         place = _place(claim)
         if self._own[0] != place:
@@ -150,11 +150,11 @@ class Proofs:
         if before is not None:
             self._replaced(site)
 
-    def answer(self, asker: str, seq: int) -> bytes:
+    def sign_ack(self, asker: str, seq: int) -> bytes:
         """Sign an acknowledgement that the indirect probe `seq` of `asker` reached this site."""
         return self._prover.sign(answer_message(self._cluster, asker, seq))
 
-    def answered(self, site: str, asker: str, seq: int, proof: bytes) -> bool:
+    def verify_ack(self, site: str, asker: str, seq: int, proof: bytes) -> bool:
         """Whether `proof` is the signed acknowledgement by `site` of the indirect probe `seq` of `asker`."""
         return self._prover.verify(site, answer_message(self._cluster, asker, seq), proof)
 

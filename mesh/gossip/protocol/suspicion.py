@@ -21,13 +21,20 @@ class Suspicion:
         If `wanted` is 0, the timeout is `lone_s`.
         """
         self.started_s = now
+        #: The timer at which `Suspects` next decides whether the suspect is dead.
         self.timer: Timer | None = None
-        #: `checked`: our own probe failed. `witnessed`: a helper's failed too. `said`: we gossiped the suspicion.
-        self.checked = self.witnessed = self.said = False
-        self.verdicts: set[str] = set()
+        #: Whether we have probed the suspect in vain. Accusations by others are never enough for a death.
+        self.own_probe_failed = False
+        #: Whether a helper of such a probe did not reach the suspect either.
+        self.witnessed = False
+        #: Whether we have gossiped our own accusation.
+        self.is_announced = False
+        #: The other members that have already declared the suspect dead.
+        self.declared_dead_by: set[str] = set()
+        #: The first accuser and those that have confirmed it. Each site counts once.
         self._accusers = {accuser}
         self._wanted = wanted
-        self._min_s = min_s
+        self.min_s = min_s
         self._max_s = max_s
         self._lone_s = lone_s
 
@@ -49,4 +56,4 @@ class Suspicion:
         if self._wanted <= 0:
             return self.started_s + self._lone_s
         share = math.log(len(self._accusers)) / math.log(self._wanted + 1)
-        return self.started_s + max(self._min_s, self._max_s - (self._max_s - self._min_s) * share)
+        return self.started_s + max(self.min_s, self._max_s - (self._max_s - self.min_s) * share)

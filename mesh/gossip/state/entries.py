@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import Any, Protocol
 
 from mesh.gossip.post import MessageQueue
 from mesh.gossip.protocol.codec import pack_message
@@ -28,13 +28,20 @@ MAX_STRANGERS = 1024
 STRANGER_S = 1.0
 
 
-class Members(NamedTuple):
-    """The callbacks from the key-value state into membership. `claim(site)` returns a site's membership record."""
+class Members(Protocol):
+    """What the key-value state needs from membership. `Swim` implements it."""
 
-    claim: Callable[[str], Claim | None]
-    lives: Callable[[str], bool]
-    others: Callable[[], int]
-    restarted: Callable[[str], None]
+    def claim(self, site: str) -> Claim | None:
+        """Return the claim that we hold about `site`, which may be this site; None if it is unknown."""
+
+    def is_live(self, site: str) -> bool:
+        """Whether another site is a live member."""
+
+    def count_live(self) -> int:
+        """Return the number of other live members."""
+
+    def restarted(self, site: str) -> None:
+        """Note that the entries of `site` come from a new process."""
 
 
 class Entries:
@@ -80,7 +87,7 @@ class Entries:
         """Set one of this site's gossip entries. Returns False if unchanged. Raises ValueError if out of bounds."""
         update = self.state.publish(key, value)
         if update:
-            self.spread.publish(self._site, key, self._members.others(), urgent=urgent)
+            self.spread.publish(self._site, key, self._members.count_live(), urgent=urgent)
         return update
 
     def publish_cluster(self, key: str, value: dict[str, Any], version: int, proof: bytes) -> bool:
@@ -88,7 +95,7 @@ class Entries:
         update = self.state.publish_cluster(key, value, version, proof)
         if update:
             self._emit("updated", CLUSTER, key)
-            self.spread.publish(CLUSTER, key, self._members.others(), urgent=True)
+            self.spread.publish(CLUSTER, key, self._members.count_live(), urgent=True)
         return update
 
     def former(self, key: str, since_s: float) -> dict[str, dict[str, Any]]:
@@ -111,7 +118,7 @@ class Entries:
         if owner not in (self._site, CLUSTER):
             if not self._introduces(page):
                 return
-            if not self._members.lives(owner):
+            if not self._members.is_live(owner):
                 if page.key == IDENTITY and page.parts == 1:
                     self._keep_early(sender, page)
                 return
@@ -128,7 +135,7 @@ class Entries:
                 self.learnt()
         elif outcome is PageOutcome.DEFENDED:
             for key in self.state.keys(self._site):
-                self.spread.publish(self._site, key, self._members.others(), urgent=True)
+                self.spread.publish(self._site, key, self._members.count_live(), urgent=True)
         elif outcome not in (PageOutcome.WAITING, PageOutcome.KNOWN):
             self._counters[outcome.value] += 1
 

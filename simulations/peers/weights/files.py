@@ -79,8 +79,8 @@ class SimulatedFiles:
         """Tell gossip the bandwidth of each new link, until cancelled."""
         membership, seen = self._gossip._core._swim, None
         while True:
-            if membership.changes != seen:
-                seen = membership.changes
+            if membership.local.changes != seen:
+                seen = membership.local.changes
                 for site, link in self._gossip.links().items():
                     if link.bandwidth is None:
                         self._gossip.transferred(site, 1 << 30, 2**30 / self._world.bandwidth(self._site, site))

@@ -255,14 +255,14 @@ def members_never_compare_what_they_know(patch):
 
 @bug("views_agree", seed=4)
 def lost_members_are_called_once(patch):
-    @patch(Absentees, "_call_at")
-    def call_at(original, self, absent, due_s):
-        if absent.delay_s == self._own.t.retry_first_s:
+    @patch(Absentees, "_schedule_ping")
+    def schedule_ping(original, self, absent, due_s):
+        if absent.delay_s == self._local.timing.retry_first_s:
             original(self, absent, due_s)
 
-    @patch(Absentees, "_call_seed")
-    def call_seed(original, self, seed, now):
-        if seed.delay_s == self._own.t.retry_first_s:
+    @patch(Absentees, "_ping_seed")
+    def ping_seed(original, self, seed, now):
+        if seed.delay_s == self._local.timing.retry_first_s:
             original(self, seed, now)
 
 
