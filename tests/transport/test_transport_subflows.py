@@ -13,8 +13,8 @@ import trio
 
 from tests.support.transport.harness import until
 from transport import Acceptor, ChannelBroken, ChannelClosed, connect_channel, open_fabric
+from transport.links.copying import keep_alive
 from transport.links.forwarding import LegTuner, dial_unpaced
-from transport.links.relay import keep_alive
 from transport.tcp.congestion import system_default, unpaced
 from transport.tcp.fabric import _tune
 from transport.tcp.preface import FIRST_SUBFLOW, Preface

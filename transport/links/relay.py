@@ -19,8 +19,6 @@ from __future__ import annotations
 
 import hmac
 import json
-import socket
-import struct
 import sys
 from typing import Final, NamedTuple
 
@@ -28,9 +26,9 @@ import msgpack
 import msgspec
 import trio
 
-from transport.deadlines import allowance_s
 from transport.errors import AddressError
-from transport.links.forwarding import LegTuner, dial_unpaced
+from transport.links.copying import copy_both_ways, reset_on_close
+from transport.links.forwarding import dial_unpaced
 from transport.links.leg_pacing import HostPacers
 from transport.links.requests import LinkRequest
 from transport.place import BindAddress, listening
@@ -46,15 +44,10 @@ MAX_FOR_ONE: Final = MAX_FORWARDS // 4
 MAX_STRANGERS: Final = 64
 #: The max connections of a forward without a cookie, whose target has to authenticate them itself.
 MAX_UNJUDGED: Final = 64
-#: Bytes in transit in one direction of a connection, in addition to the kernel's buffers.
-BUFFER_BYTES: Final = 256 * 1024
 #: How long a connection may take to send its cookie, and the relay to connect to the target.
 CONNECT_S: Final = 10.0
 #: A forward that nobody uses is closed after this.
 UNUSED_S: Final = 60.0
-#: Keep-alives detect a neighbour that vanished silently after 25 seconds: see `deadlines.LINK_S`.
-#: `TCP_KEEPALIVE` is macOS's name for `TCP_KEEPIDLE`.
-_KEEPALIVE = {"TCP_KEEPIDLE": 5, "TCP_KEEPALIVE": 5, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4}
 
 
 class ForwardName(NamedTuple):
@@ -172,7 +165,7 @@ class Relay:
         first_bytes = await self._greeting(forward, near)
         crowded = forward.cookie is None and forward.connections >= MAX_UNJUDGED
         if first_bytes is None or crowded or self._connections >= MAX_CONNECTIONS:
-            _reset(near)
+            reset_on_close(near)
             await trio.aclose_forcefully(near)
             return
         self._connections += 1
@@ -183,17 +176,19 @@ class Relay:
                 await _prove(forward)
                 far = await dial_unpaced(*forward.place)
                 await far.send_all(first_bytes)
-            for stream in (near, far):
-                keep_alive(stream)
-            tuner = LegTuner(near, far)
-            tuner.see(first_bytes)
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._pump, near, far, tuner)
-                nursery.start_soon(self._pump, far, near, tuner)
+            await copy_both_ways(
+                near,
+                far,
+                pacers=self._pacers,
+                rate=self._rate,
+                is_half_full=lambda: self._connections > MAX_CONNECTIONS // 2,
+                first_bytes=first_bytes,
+                ends_stalls=True,  # a stalled reader must not hold a connection slot
+            )
         except* (OSError, trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError, AddressError):
             for one in (near, far):
                 if one is not None:
-                    _reset(one)
+                    reset_on_close(one)
         finally:
             forward.connections -= 1
             forward.used_s = trio.current_time()
@@ -219,20 +214,6 @@ class Relay:
         finally:
             self._strangers.pop(scope, None)
         return None
-
-    async def _pump(self, source: trio.SocketStream, target: trio.SocketStream, tuner: LegTuner) -> None:
-        pacer = self._pacers.of(target)
-        while data := await source.receive_some(BUFFER_BYTES):
-            if tuner.see(data) and self._connections > MAX_CONNECTIONS // 2:
-                raise ConnectionRefusedError("the other half is kept for connections that a channel cannot do without")
-            wait_s = self._rate.wait_s(len(data), trio.current_time())
-            if wait_s > 0:
-                await trio.sleep(wait_s)
-            if not tuner.is_subflow:
-                pacer.watch(target)
-            with trio.fail_after(allowance_s(len(data))):  # a stalled reader must not hold a connection slot
-                await target.send_all(data)
-        await target.send_eof()
 
 
 async def _shown(stream: trio.SocketStream, cookie: bytes | None) -> bytes:
@@ -272,23 +253,6 @@ async def _prove(forward: Forward) -> None:
             forward.proven = hmac.compare_digest(response, wanted)
     if not forward.proven:
         raise AddressError("the service there does not know the cookie")
-
-
-def keep_alive(stream: trio.SocketStream) -> None:
-    """Set TCP_NODELAY and TCP keepalive on a connection. The probes also keep its NAT mapping alive while idle."""
-    stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in _KEEPALIVE.items():
-        if hasattr(socket, name):
-            stream.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
-
-
-def _reset(stream: trio.SocketStream) -> None:
-    """Make closing the stream send a TCP reset, so that the other end sees an error and not a clean EOF."""
-    try:
-        stream.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-    except OSError:
-        pass  # gone already
 
 
 async def _main(place: BindAddress, bytes_per_s: float) -> None:

@@ -16,7 +16,6 @@ from __future__ import annotations
 import json
 import signal
 import socket
-import struct
 import sys
 from collections import Counter
 from collections.abc import Sequence
@@ -25,9 +24,8 @@ from typing import Final, NamedTuple
 
 import trio
 
-from transport.links.forwarding import LegTuner
+from transport.links.copying import copy_both_ways, reset_on_close
 from transport.links.leg_pacing import HostPacers
-from transport.links.relay import BUFFER_BYTES, keep_alive
 from transport.tcp.handover import receive
 from transport.token_bucket import TokenBucket
 
@@ -102,42 +100,24 @@ class SpliceLoop:
         has_ended = False
         try:
             with scope:
-                streams = trio.SocketStream(one), trio.SocketStream(other)
-                tuner = LegTuner(one, other)
-                async with trio.open_nursery() as nursery:
-                    for source, target in (streams, streams[::-1]):
-                        keep_alive(source)
-                        nursery.start_soon(self._copy, source, target, payer, scope, tuner)
+                await copy_both_ways(
+                    trio.SocketStream(one),
+                    trio.SocketStream(other),
+                    pacers=self._pacers,
+                    rate=self._rate if payer else None,
+                    is_half_full=lambda: bool(payer) and self._paid[payer] > MAX_PAIRS_OF_PAYER // 2,
+                    half_closed_s=HALF_CLOSED_S,
+                )
                 has_ended = True
-        except* (OSError, trio.BrokenResourceError):
+        except* (OSError, trio.BrokenResourceError, trio.TooSlowError):
             pass
         finally:
             del self._pairs[scope]
             self._paid[payer] -= 1
             for sock in (one, other):
-                with sock, suppress(OSError):
-                    if not has_ended:  # a reset, so that the other end sees an error and not a clean EOF
-                        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-
-    async def _copy(
-        self,
-        source: trio.SocketStream,
-        target: trio.SocketStream,
-        payer: str,
-        pair: trio.CancelScope,
-        tuner: LegTuner,
-    ) -> None:
-        pacer = self._pacers.of(target)
-        while data := await source.receive_some(BUFFER_BYTES):
-            if tuner.see(data) and payer and self._paid[payer] > MAX_PAIRS_OF_PAYER // 2:
-                raise ConnectionRefusedError("the other half is kept for connections that a channel cannot do without")
-            if payer and (wait_s := self._rate.wait_s(len(data), trio.current_time())) > 0:
-                await trio.sleep(wait_s)
-            if not tuner.is_subflow:
-                pacer.watch(target)
-            await target.send_all(data)
-        await target.send_eof()
-        pair.deadline = trio.current_time() + HALF_CLOSED_S
+                if not has_ended:
+                    reset_on_close(sock)
+                sock.close()
 
 
 if __name__ == "__main__":
