@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol, TypeVar
 
 import trio
 from msgspec import structs
@@ -193,8 +193,16 @@ def toy_site(name: str, memory_bytes: int, model: ModelSpec) -> Site:
     return Site(name, name, (device,))
 
 
-def named(models: Sequence[ModelSpec], name: str) -> ModelSpec:
-    """The model of that name. Any other name stands for the first model."""
+class _HasName(Protocol):
+    @property
+    def name(self) -> str: ...
+
+
+_Model = TypeVar("_Model", bound=_HasName)
+
+
+def named(models: Sequence[_Model], name: str) -> _Model:
+    """Return the model of that name. Any other name stands for the first model."""
     return next((model for model in models if model.name == name), models[0])
 
 

@@ -22,6 +22,7 @@ from mesh.errors import ModelMissing, PeerUnreachable
 from mesh.gossip import Gossip
 from mesh.protocol.assignment import Assignment
 from mesh.weights.calls import BlockSource
+from simulations.peers.stand_ins import named
 from simulations.peers.weights.store import SimulatedStore
 from simulations.peers.weights.world import WeightsWorld
 
@@ -70,7 +71,9 @@ class SimulatedFiles:
             parts = (
                 part for job in control.load.jobs for slot, part in job.shards.items() if slot in job.reserved_bytes
             )
-            return {layer for part in parts for layer in self._world.named(part.model).between(part.start, part.end)}
+            return {
+                layer for part in parts for layer in named(self._world.models, part.model).between(part.start, part.end)
+            }
 
         self._store.loaded, self._store.carries_spares = loaded, tickets.carries_spares
         self._store.publish()
@@ -89,7 +92,7 @@ class SimulatedFiles:
     async def offer(self, model: str, content: str, progress: ProgressListener) -> bytes:
         """See `SiteWeights.offer`."""
         await trio.lowlevel.checkpoint()
-        root = self._world.named(model).root
+        root = named(self._world.models, model).root
         return WeightsOffer(root, model, self._site, tuple(self._fetches.holders(root, model, ()))).packed()
 
     @asynccontextmanager
@@ -97,7 +100,7 @@ class SimulatedFiles:
         self, a: Assignment, offer: bytes, progress: ProgressListener, *, cut: bool = True, spare: bool = False
     ) -> AsyncIterator[ModelLocation]:
         """See `SiteWeights.place`."""
-        model = self._world.named(a.model)
+        model = named(self._world.models, a.model)
         if not (offer or model.layers[0] in self._world.disks[self._site].own):
             raise ModelMissing(f"{self._site} has to know by its content which model {a.model} is")
         sources = WeightsOffer.read(offer).sources if offer else ()

@@ -25,6 +25,7 @@ from mesh.weights.calls import (
 )
 from mesh.weights.transfer.fetching import HUB, STALL_TIMEOUT_S
 from mesh.weights.transfer.pull import Puller
+from simulations.peers.stand_ins import named
 from simulations.peers.weights.world import BLOCKS_PER_LAYER, TICK_S, Flow, SimulatedModel, WeightsWorld, blocks_of
 
 #: How often a fetch publishes the layers that have arrived.
@@ -108,7 +109,7 @@ class SimulatedStore:
     async def _fetch(self, order: FetchModel, on_event: Callable[[StoreEvent], None]) -> FetchedModel:
         assert order.assignment is not None, "simulated sites fetch only for shards"
         part, number = Assignment.from_dict(order.assignment), next(self._numbers)
-        model = self._world.named(order.name)
+        model = named(self._world.models, order.name)
         layers = model.between(part.start, part.end)
         has_hub = model.is_at_hub and self._world.bandwidth(HUB, self._site) > 0
         missing = [block for block in blocks_of(layers) if not self._disk.has(block)]

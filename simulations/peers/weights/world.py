@@ -59,6 +59,11 @@ class SimulatedModel(NamedTuple):
     layers: range
     is_at_hub: bool
 
+    @property
+    def name(self) -> str:
+        """The name by which jobs ask for the model."""
+        return self.spec.name
+
     def between(self, start: int, end: int) -> range:
         """The layers between two cuts, which are numbered as in the model's files."""
         return self.layers[self.spec.layers_between(0, start) : self.spec.layers_between(0, end)]
@@ -135,10 +140,6 @@ class WeightsWorld:
     def model(self) -> ModelSpec:
         """The shape of the first model, which is the only one of a drawn scenario."""
         return self.models[0].spec
-
-    def named(self, name: str) -> SimulatedModel:
-        """The model of that name. Any other name stands for the first model."""
-        return next((model for model in self.models if model.spec.name == name), self.models[0])
 
     def block_bytes(self, block: int) -> int:
         """The size of a block."""
