@@ -1,46 +1,40 @@
-"""The coordinates' error against measured matrices, by one command and reproducibly."""
+"""The gossip benchmark's measure of the coordinates' error, and that error on measured round trips."""
 
-import json
+import random
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from benchmarks.coordinates.__main__ import coordinate_error, coordinates_error, main
-from mesh.gossip.protocol.coordinates import DIMENSIONS, Coordinate
+from benchmarks.gossip.measures import relative_errors
+from mesh.gossip.protocol.coordinates import DIMENSIONS, Coordinate, Coordinates
 from simulations.latency import load_rtt
 
 LATENCY = Path(__file__).parents[3] / "shared" / "data" / "latency"
+#: What serf's algorithm reached on the same probes of Azure's regions, as reimplemented in the benchmarks of 0.4.
+SERF_ERRORS = {"median": 0.148, "p90": 0.924}
 
 
 def test_the_error_is_relative_to_what_was_measured_and_skips_the_rest():
     a = Coordinate((0.0,) * DIMENSIONS, 0.0)
     b = Coordinate((0.1,) + (0.0,) * (DIMENSIONS - 1), 0.0)
     rtt_ms = np.array([[0.0, 80.0, 0.0], [100.0, 0.0, np.nan], [0.0, 0.0, 0.0]])
-    assert coordinates_error([a, b, a], rtt_ms) == pytest.approx({"median": 0.125, "p90": 0.225})
-
-
-def test_the_command_prints_the_error_of_a_file_twice_the_same(tmp_path, capsys):
-    file = tmp_path / "three.csv"
-    file.write_text("region,a,b,c\na,0,10,20\nb,10,0,25\nc,20,25,0\n")
-    found = []
-    for _ in range(2):
-        main(["--rtt", str(file), "--cycles", "20", "--seed", "3", "--json"])
-        error = json.loads(capsys.readouterr().out)["coordinate_error"]
-        found.append((error["median"], error["p90"]))
-    assert found[0] == found[1]
-    assert found[0][1] < 0.5
-
-
-def test_a_file_that_is_not_there_is_one_line(tmp_path, capsys):
-    with pytest.raises(SystemExit):
-        main(["--rtt", str(tmp_path / "none.csv")])
-    assert "none.csv" in capsys.readouterr().err
+    assert relative_errors([a, b, a], rtt_ms) == pytest.approx({"median": 0.125, "p90": 0.225})
 
 
 @pytest.mark.skipif(not LATENCY.exists(), reason="the measured matrices are not beside the project")
 def test_azure_regions_are_found_better_than_by_serf():
     rtt_ms = load_rtt(LATENCY / "azure_rtt_ms.csv").rtt_ms
-    ours, serfs = (coordinate_error(rtt_ms, 60, 1, name) for name in ("isthmus", "serf"))
-    assert ours["median"] < serfs["median"]
-    assert ours["p90"] < serfs["p90"] / 1.5
+    count = len(rtt_ms)
+    rng = random.Random("1/probes")
+    sites = [Coordinates(random.Random(f"1/{number}")) for number in range(count)]
+    for cycle in range(60):
+        for prober in rng.sample(range(count), count):
+            target = rng.randrange(count - 1)
+            target += target >= prober
+            rtt_s = float(rtt_ms[prober, target]) / 1000
+            if rtt_s > 0:
+                sites[prober].observe(str(target), sites[target].own(), rtt_s, float(cycle))
+    errors = relative_errors([site.own() for site in sites], rtt_ms)
+    assert errors["median"] < SERF_ERRORS["median"]
+    assert errors["p90"] < SERF_ERRORS["p90"] / 1.5

@@ -1,1 +1,0 @@
-"""Network coordinates compared with a matrix of round trips."""
