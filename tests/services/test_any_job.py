@@ -38,15 +38,15 @@ def searching(successors, *, is_there=False, news=None):
 
 async def test_a_stream_waits_for_the_successor_of_an_owner_that_has_restarted(autojump_clock):
     search = searching(successors=True)
-    await search.go_on(JobNotFound("no job 'j'"))
+    await search.wait_to_retry(JobNotFound("no job 'j'"))
     await trio.sleep(RESTARTED_S)
     with pytest.raises(JobNotFound, match="'j'"):
-        await search.go_on(JobNotFound("still none"))
+        await search.wait_to_retry(JobNotFound("still none"))
 
 
 async def test_a_job_without_successors_is_not_waited_for(autojump_clock):
     with pytest.raises(JobNotFound):
-        await searching(successors=False).go_on(JobNotFound("no job 'j'"))
+        await searching(successors=False).wait_to_retry(JobNotFound("no job 'j'"))
 
 
 async def test_a_stream_that_began_before_its_job_had_successors_waits_for_them(autojump_clock):
@@ -55,22 +55,22 @@ async def test_a_stream_that_began_before_its_job_had_successors_waits_for_them(
     appointed.append("b")
     with pytest.raises(ConnectionLost):
         while True:
-            await search.go_on(ConnectionLost("the owner is gone"))
+            await search.wait_to_retry(ConnectionLost("the owner is gone"))
             appointed.clear()  # gossip has dropped the lost owner's entry
     assert trio.current_time() >= SUCCESSION_S
 
 
 async def test_an_owner_without_successors_that_was_only_slow_is_asked_again(autojump_clock):
-    await searching(successors=False, is_there=True).go_on(ConnectionLost("no answer to a ping"))
+    await searching(successors=False, is_there=True).wait_to_retry(ConnectionLost("no answer to a ping"))
     with pytest.raises(ConnectionLost):
-        await searching(successors=False).go_on(ConnectionLost("no answer to a ping"))
+        await searching(successors=False).wait_to_retry(ConnectionLost("no answer to a ping"))
 
 
 async def test_a_stream_waits_for_a_successor_while_gossip_has_not_given_the_owner_up(autojump_clock):
     search, began_s = searching(successors=True, is_there=True), trio.current_time()
     with pytest.raises(ConnectionLost):
         while True:
-            await search.go_on(ConnectionLost("no answer to a ping"))
+            await search.wait_to_retry(ConnectionLost("no answer to a ping"))
     assert trio.current_time() - began_s == pytest.approx(SUSPECTED_S + SUCCESSION_S, abs=1.5)
 
 
@@ -78,7 +78,7 @@ async def test_a_stream_goes_on_as_soon_as_its_job_has_another_owner(autojump_cl
     news, began_s = trio.Event(), trio.current_time()
     search = searching(successors=True, news=news)
     news.set()  # while the last owner was asked
-    await search.go_on(ConnectionLost("the owner is gone"))
+    await search.wait_to_retry(ConnectionLost("the owner is gone"))
     assert trio.current_time() == began_s
 
 

@@ -1,4 +1,14 @@
-"""The owner's side of a job that serves a model: its main ring, and the loop that keeps its other rings."""
+"""Runs one job that serves a model, at the peer that owns it.
+
+`registry` starts one `Coordinator` for each such job. The coordinator runs three tasks until the job ends:
+
+- `rings.main_ring` opens the model, and keeps one ring of workers serving it. A submission's path continues there.
+- `rings.reconciler` starts and ends everything beside that ring: replicas, standbys and mirrors.
+- `rings.spare_copies` puts layers on the disks of the sites that would need them after a loss.
+
+The job fails if its main ring does, whereas a replica can fail alone. The base class, `Workload`, has what a served
+model shares with a training: cancelling, failing, and releasing the workers at the end.
+"""
 
 from __future__ import annotations
 
@@ -55,38 +65,58 @@ class Coordinator(Workload):
         cached_plan: Callable[[ModelInfo], Plan | None] = lambda info: None,
         sources: ModelSources | None = None,
     ) -> None:
-        """Set up the coordinator; `run` starts it. Arguments: see `JobContext`, `PlanningAids` and `MainRing`."""
+        """Set up the coordinator. `run` starts it.
+
+        Args:
+            job: The job's state, which the coordinator changes from now on.
+            view: The mesh's sites, devices and links, and the way to call their peers.
+            inspector: Reads a model's shape from its files.
+            on_change: Is called after any change of the job.
+            spawn: Runs an async function in the daemon's nursery, so that it can outlast the job.
+            helpers: The processes that plan and tokenise.
+            served: Counts the requests for the job's model.
+            admit: Checks the first plan, and raises a MeshError to refuse it.
+            freeing: Returns whether other jobs are about to free memory, for which the first plan may wait.
+            quota_left: Returns the bytes that the job's user may still take.
+            drafters: Finds draft models.
+            fetch: Gets from the hub as much of a model as planning needs.
+            download: Gets the weights from the hub, once there is a plan.
+            cached_plan: Returns the plan of an equal job that has ended and left prefixes on disk.
+            sources: Tells whether a model's files were replaced, or lie only at sleeping sites.
+        """
         super().__init__(job, on_change)
         self._sources = sources
         self.cache_keys = CacheKeys(job, view, spawn)
         self._context = JobContext(
-            job,
-            view,
-            helpers,
-            inspector,
-            self.cache_keys,
-            served,
-            spawn,
-            quota_left,
-            self._changed,
-            self._reconcile,
-            self._can_reload,
-            self._drain,
+            job=job,
+            control=self,
+            view=view,
+            helpers=helpers,
+            inspector=inspector,
+            cache_keys=self.cache_keys,
+            served=served,
+            spawn=spawn,
+            quota_left=quota_left,
         )
         aids = PlanningAids(inspector, quota_left, drafters, freeing=freeing, cached_plan=cached_plan)
-        self.main = main = MainRing(self._context, admit, aids, fetch=fetch, download=download, sources=sources)
-        self.requests, self.replicas, self.serving, self.planning = (
-            main.requests,
-            main.replicas,
-            main.serving,
-            main.planning,
-        )
+        self.main = MainRing(self._context, admit, aids, fetch=fetch, download=download, sources=sources)
+        #: Takes all requests for the job, and chooses a ring for each.
+        self.requests = self.main.requests
+        #: The job's other rings.
+        self.replicas = self.main.replicas
+        #: The requests that run on the main ring.
+        self.serving = self.main.serving
+        #: The main ring's planner.
+        self.planning = self.main.planning
+        #: The registry sets this for a job that was restored from disk.
         self.revival: Revive | None = None
         #: The plan inherited from a former owner.
         self.inherited_plan = job.plan
+        #: It exists only while the main ring runs.
         self._reconciler: Reconciler | None = None
 
     async def _run(self) -> None:
+        """Run the job's three tasks, until the main ring fails or the job is cancelled."""
         if self.revival is not None:
             await self.revival(self.main)
         async with trio.open_nursery() as nursery:
@@ -101,21 +131,29 @@ class Coordinator(Workload):
                 self._reconciler = None
                 nursery.cancel_scope.cancel()
 
-    def _reconcile(self) -> None:
+    # ---------------------------------------------------------------- for the job's rings (`JobControl`)
+
+    def on_change(self) -> None:
+        """Publish a change of the job or of one of its rings."""
+        self._changed()
+
+    def reconcile(self) -> None:
+        """Run a pass of the reconciler now, if the job is running."""
         if self._reconciler is not None:
             self._reconciler.reconcile()
 
-    async def _can_reload(self) -> bool:
+    async def can_reload(self) -> bool:
+        """Check that the files of the model and its adapters were not replaced, and record the answer in the job."""
         job = self.job
         if self._sources is not None and job.plan is not None:
-            contents = (job.content, *(each.content for each in job.plan.model.adapters))
-            job.has_replaced_files = any([await self._sources.is_replaced(each, job.sites) for each in contents])
+            contents = (job.content, *(adapter.content for adapter in job.plan.model.adapters))
+            job.has_replaced_files = any([await self._sources.is_replaced(content, job.sites) for content in contents])
         return not job.has_replaced_files
 
-    def _drain(self) -> bool:
-        """Hold new requests back for a moment, and return whether the job may try to reload: it has no requests.
+    def drain(self) -> bool:
+        """Hold new requests back for a moment, and return whether the job is idle and so may try to reload.
 
-        A job that nobody holds ends instead, so that the waiting requests load the present files of its name.
+        An idle job that nobody holds ends instead. The waiting requests then start a new job from the present files.
         """
         self.requests.hold_back()
         if self.requests.is_busy:
@@ -124,13 +162,15 @@ class Coordinator(Workload):
             self.cancel()
         return self.job.held
 
+    # ---------------------------------------------------------------- for the peer (`Workload`)
+
     async def evict(self, reason: str) -> None:
-        """Free the job's memory. A desired job that has served then waits for capacity, and any other ends."""
+        """Free the job's memory. A job that has served and `is_desired` then waits for capacity; any other job ends."""
         if not await self.main.evict(reason):
             await super().evict(reason)
 
     def take_over(self, owner: str, quiet_s: float) -> None:
-        """See `MainRing.take_over`."""
+        """Prepare to continue the job of the lost site `owner`, which was last heard `quiet_s` ago."""
         self.main.take_over(owner, quiet_s)
 
     @property
@@ -154,16 +194,18 @@ class Coordinator(Workload):
 
         Merged over the main ring and its replicas.
         """
-        return self.job.breaks | {name: count for each in self.replicas for name, count in each.ring.breaks.items()}
+        return self.job.breaks | {
+            name: count for replica in self.replicas for name, count in replica.ring.breaks.items()
+        }
 
     def site_left(self, site: str, *, announced: bool = True) -> None:
         """Continue each ring without a site that gossip reports as leaving (`announced`) or dead."""
-        for each in self.replicas:
-            each.site_left(site, announced=announced)
+        for replica in self.replicas:
+            replica.site_left(site, announced=announced)
         self.main.site_left(site, announced=announced)
 
     def site_sleeps(self, site: str) -> None:
-        """See `MainRing.site_sleeps`."""
+        """Take an idle main ring off a site that has announced that it goes to sleep."""
         self.main.site_sleeps(site)
 
     def _user_error(self, error: Exception) -> MeshError:
@@ -173,10 +215,11 @@ class Coordinator(Workload):
         await self.main.release()
 
     def _changed(self) -> None:
+        """Bring the job's list of replicas up to date, wake the requests that wait for a ring, and publish the job."""
         job = self.job
         if job.plan is not None and not job.ended and (listed := self.replicas.listed(job.plan)) is not job.plan:
             job.amend_plan(without_restored(job.wanted, listed))
-        job.set_replicas(tuple(each.ring for each in self.replicas if not each.ring.ended))
+        job.set_replicas(tuple(replica.ring for replica in self.replicas if not replica.ring.ended))
         if not job.is_ready:
             job.scaled.idle = []  # nothing keeps it current until the next epoch serves
         self.requests.wake()

@@ -1,4 +1,21 @@
-"""The jobs that this peer owns: submits, finds, lists, grants and cancels them, within each user's rights."""
+"""The jobs that this peer owns: it creates, finds and ends them, within the rights and quotas of their users.
+
+A *submission* is one user's wish that a model be served. Equal submissions share one job, so that the model is loaded
+only once. A submission *holds* its job until the user takes it back. A job that nobody holds ends, either at once or
+when it has had no requests for its keep-alive time.
+
+A submission comes from `mesh.daemon.services.mesh_service`, and goes through these steps:
+
+1. `share` looks for a running job that the submission can join.
+2. If there is none, `submit` creates an `OwnedJob`, which has the job's state, and starts a `Coordinator`, which runs
+   it. The path continues in `coordinator`.
+3. The coordinator calls `_admit` with its first plan, because only a plan shows whether the job fits the user's memory
+   quota.
+4. `wait_planned` returns, and the client gets its reply while the weights load.
+
+A job can also arrive by `resume`, after a restart or from a lost owner, and can leave for another owner by `give_up`.
+The registry applies rules, but does not make them: see `mesh.daemon.jobs.rights` and `mesh.daemon.jobs.memory`.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +23,7 @@ import math
 import secrets
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from copy import copy
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -49,15 +66,14 @@ from topology.planner import STRATEGIES
 
 #: Longest name of a model: a path may have 4096 bytes on Linux, but nobody types such a one.
 MAX_MODEL_CHARACTERS = 1024
-#: Ended jobs that are kept for `mesh ps` to show why they ended.
+#: How many ended jobs are kept, so that `mesh ps` can show why they ended.
 MAX_ENDED_JOBS = 64
 #: The maximum number of concurrent plan previews: one fewer than there are helpers, so that a recovery never waits. One
 #: user gets one at a time.
 MAX_PREVIEW_PLANS = 2
+#: The user of a job that exists only to preview a plan.
 _ANYBODY = User("")
-
-
-#: Within this time a successor publishes a job that was handed to it.
+#: How long a successor may take to publish a job that was handed to it.
 PASSED_ON_S = 10.0
 
 #: Whether a job serves the files that `model` names now: see `mesh.daemon.host.weights.weights.SiteWeights.serves`.
@@ -69,17 +85,54 @@ Begin = Callable[[WorkloadJob], Workload]
 
 
 class Takeover(NamedTuple):
-    """The loss of a job's owner, whose last message came `quiet_s` ago. See `Ownership.provisional`."""
+    """The circumstances in which this peer takes a job over from its lost owner."""
 
+    #: The site that owned the job.
     lost: str
+    #: The time since that site's last message.
     quiet_s: float
+    #: Whether this site reaches nobody, and so may itself be the one that is cut off. See `Ownership.provisional`.
     is_provisional: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class _Submission:
+    """A submission that looks for a job to join. `Registry.submit` explains the fields."""
+
+    user: User
+    model: str
+    strategy: str
+    constraints: Constraints
+    others: Collection[str]
+    name: str
+    index: str
+
+    def may_join(self, job: OwnedJob) -> bool:
+        """Whether the job's rights let this user join it."""
+        return job.rights.may_join(user=self.user, others=self.others, adds_name=bool(self.name))
+
+    def matches(self, job: OwnedJob) -> bool:
+        """Whether the job has the requested plan, strategy and constraints, apart from those that joining changes."""
+        if self.index and (job.plan is None or job.plan.index != self.index):
+            return False
+        adjusted = replace(
+            job.wanted,
+            auto_mirror=self.constraints.auto_mirror,
+            spare_weights=self.constraints.spare_weights,
+            context=self.longer_context(job) or job.wanted.context,
+        )
+        return job.strategy == self.strategy and adjusted == self.constraints
+
+    def longer_context(self, job: OwnedJob) -> int:
+        """Return the context, in tokens, to which this submission may grow the job; 0 if it may not."""
+        if self.index or job.plan is None or not job.context_may_grow or not job.rights.may_resize(self.user):
+            return 0
+        context = self.constraints.context or 0
+        return context if job.plan.context <= context <= job.plan.model.context else 0
+
+
 class Registry:
-    """The jobs that this peer owns, as coordinators by job id. Each job runs in the daemon's `nursery` until it
-    ends.
-    """
+    """The jobs that this peer owns. Iterating yields their coordinators, including those of recently ended jobs."""
 
     def __init__(
         self,
@@ -98,9 +151,22 @@ class Registry:
         token_hex: Callable[[int], str] = secrets.token_hex,
         is_open: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`workloads` maps each kind of job other than serving, such as training, to a factory of its control loop.
+        """Start without any jobs.
 
-        `is_open()` says whether the cluster's policy lets members use each other's models.
+        Args:
+            site: The name of this site.
+            view: The mesh's sites, devices and links, and the way to call their peers.
+            inspector: Reads a model's shape from its files.
+            nursery: The daemon's nursery, in which each job runs until it ends.
+            on_change: Is called after any change of a job, so that the peer publishes it.
+            helpers: The processes that plan and tokenise.
+            serves: Tells whether a job runs the files that a model's name means now.
+            drafters: Finds draft models. Without it, a job has only a draft model that its constraints name.
+            fetch: Gets from the hub as much of a model as planning needs.
+            download: Gets the weights from the hub, once there is a plan.
+            workloads: Creates the control loop for each kind of job that serves no model, such as a training.
+            token_hex: Draws the random part of a job's id.
+            is_open: Returns whether the cluster's policy lets members use each other's models.
         """
         self.is_open = is_open
         #: Tells which models only sleeping sites have; None where there are no files.
@@ -117,11 +183,14 @@ class Registry:
         self._drafters = drafters
         self._fetch = fetch
         self._download = download
-        self._submitting = trio.Lock()
-        #: Limits plan previews.
+        #: Makes `share` take one submission at a time, so that of two equal ones the second finds the first one's job.
+        self._sharing_lock = trio.Lock()
+        #: Limits how many plans are previewed at once.
         self.plan_limiter = FairLimiter(MAX_PREVIEW_PLANS)
+        #: The control loop of each job, by the job's id, the oldest first.
         self._coordinators: dict[str, Workload] = {}
         self._closing = False
+        #: The event streams of all requests to these jobs. A stream outlives its client's connection.
         self.requests = RequestStreams(lambda user, job: self.usable(user, job).requests, nursery.start_soon)
         #: Copies of the jobs that were handed over because this peer is leaving. They stay published until the
         #: successor publishes them.
@@ -130,6 +199,11 @@ class Registry:
 
     def __iter__(self) -> Iterator[Workload]:
         return iter(list(self._coordinators.values()))
+
+    def __contains__(self, job: str) -> bool:
+        return job in self._coordinators
+
+    # ---------------------------------------------------------------- submitting
 
     async def share(
         self,
@@ -145,48 +219,73 @@ class Registry:
     ) -> tuple[OwnedJob, bool]:
         """Join a running job with the same model, strategy and constraints, or else submit a new one.
 
-        Returns the job and whether it already existed. Raises as `submit`. A job is shared only if
-        `Rights.may_join` allows it, and it was not submitted with `alone`. With an `index`, the job must run on the
-        plan of that index. A submission with `mirror` = false turns off the automatic mirrors of the job that it joins,
-        and returns once they have ended. A longer `context` grows a job that was given none. `takes_name(job_id)`
-        says whether a new `name` would mean the same at that job.
+        A job is shared only if `Rights.may_join` allows it, and if it was not submitted with `alone`. With an `index`,
+        it must also run on the plan of that index. Three constraints may differ, and then change the job:
+
+        - `mirror=false` turns its automatic mirrors off. The call returns once they have ended.
+        - A longer `context` grows a job that was submitted without one.
+        - `spare_weights` can be turned off by anybody who joins, and on by a user who owns the job.
+
+        `takes_name(job_id)` says whether `name` would mean the same at that job as at a new one. The other arguments
+        and the errors are those of `submit`.
+
+        Returns:
+            The job, and whether it existed already.
         """
-        async with self._submitting:  # if two are submitted at once, the second shares the first one's job
-            self._job(user, model, strategy, constraints, others)  # refuse malformed constraints in any case
-            requested = Constraints.parse(constraints)
-            wanted = [replace(requested, auto_mirror=each) for each in (True, False)]  # nobody asks for these mirrors
-            may_join = partial(Rights.may_join, user=user, others=others, adds_name=bool(name))
-            for coordinator in (each for each in self if each.may_be_shared):
-                job = coordinator.job
-                present = replace(job.wanted, spare_weights=requested.spare_weights)
-                longer = 0 if index else _longer_context(job, requested, user)
-                if (
-                    (not index or (job.plan is not None and job.plan.index == index))
-                    and may_join(job.rights)
-                    and job.strategy == strategy
-                    and (replace(present, context=longer) if longer else present) in wanted
-                ):
-                    serves = await self._has_files(coordinator, model, requested.adapters)
-                    if serves and takes_name and name and name not in job.names:
-                        serves = await takes_name(job.id)
-                    if serves and longer and isinstance(coordinator, Coordinator):
-                        serves = await coordinator.main.growth.for_submission(longer, user)
-                    if serves and may_join(job.rights) and coordinator.may_be_shared and not self._closing:
-                        job.add_name(name)
-                        job.rights.submitted(user, others)  # last: whoever is refused does not hold the job
-                        if not requested.auto_mirror:
-                            job.forbid_mirrors()
-                        if requested.spare_weights is False or (requested.spare_weights and job.rights.owned_by(user)):
-                            job.constrain(spare_weights=requested.spare_weights)
-                        job.notify()  # its successors need to know
-                        self._on_change()
-                        break
+        async with self._sharing_lock:
+            self._new_job(user, model, strategy, constraints, others)  # only to refuse a malformed submission
+            submission = _Submission(
+                user=user,
+                model=model,
+                strategy=strategy,
+                constraints=Constraints.parse(constraints),
+                others=others,
+                name=name,
+                index=index,
+            )
+            for coordinator in self:
+                if await self._prepare_to_share(coordinator, submission, takes_name):
+                    job = coordinator.job
+                    self._join(job, submission)
+                    break
             else:
                 return self.submit(user, model, strategy, constraints, others=others, name=name, index=index), False
-        if job.mirrors and not requested.auto_mirror:
+        if job.mirrors and not submission.constraints.auto_mirror:
             with trio.CancelScope(shield=True):  # the caller has to learn of the job, which it holds by now
                 await trio.sleep(MIRRORS_END_S)
         return job, True
+
+    async def _prepare_to_share(
+        self, coordinator: Workload, submission: _Submission, takes_name: Callable[[str], Awaitable[bool]] | None
+    ) -> bool:
+        """Return whether a submission can join a job, after growing the job's context if it asks for a longer one."""
+        job = coordinator.job
+        if not (coordinator.may_be_shared and submission.may_join(job) and submission.matches(job)):
+            return False
+        longer_context = submission.longer_context(job)
+        if not await self._serves_same_files(coordinator, submission.model, submission.constraints.adapters):
+            return False
+        is_new_name = bool(submission.name) and submission.name not in job.names
+        if is_new_name and takes_name is not None and not await takes_name(job.id):
+            return False
+        if longer_context and isinstance(coordinator, Coordinator):
+            has_room = await coordinator.main.growth.for_submission(longer_context, submission.user)
+            if not has_room:
+                return False
+        # The job may have ended, or its rights may have changed, during the waits above.
+        return submission.may_join(job) and coordinator.may_be_shared and not self._closing
+
+    def _join(self, job: OwnedJob, submission: _Submission) -> None:
+        """Make a submission one of those that hold a job, and apply its name and its constraints."""
+        job.add_name(submission.name)  # this may raise, and a refused submission must not hold the job
+        job.rights.submitted(submission.user, submission.others)
+        if not submission.constraints.auto_mirror:
+            job.forbid_mirrors()
+        spare_weights = submission.constraints.spare_weights
+        if spare_weights is False or (spare_weights and job.rights.owned_by(submission.user)):
+            job.constrain(spare_weights=spare_weights)
+        job.notify()  # its successors need to know
+        self._on_change()
 
     def submit(
         self,
@@ -200,20 +299,31 @@ class Registry:
         name: str = "",
         index: str = "",
     ) -> OwnedJob:
-        """Submit a job of the user, which `others` may use too. `alone`: it is not shared with other submissions.
+        """Start a new job that serves a model, and return it at once. `wait_planned` waits for its plan.
 
-        `name` is an additional name for the job. With the `index` of a plan, the job fails if it gets another one.
+        Args:
+            user: The submitter, against whose quota the job counts.
+            model: The model's resolved name or path.
+            strategy: One of `topology.planner.STRATEGIES`.
+            constraints: The user's constraints, which `topology.Constraints` describes.
+            others: The names of further users who may send requests to the job.
+            alone: Whether to keep later submissions from sharing the job.
+            name: An additional name by which requests can ask for the job.
+            index: The index of a plan that the user has previewed. The job fails if it gets a different plan.
 
-        Raises RequestError for a strategy or a constraint that does not exist, NotAllowed and QuotaExceeded for what
-        the user may not have, and PeerUnreachable once `close` was called.
+        Raises:
+            RequestError: The strategy, a constraint or a name is invalid.
+            NotAllowed: The user may not have such a job, for example at this priority.
+            QuotaExceeded: The user has too many jobs.
+            PeerUnreachable: This peer is leaving the mesh.
         """
-        job = self._job(user, model, strategy, constraints, others)
+        job = self._new_job(user, model, strategy, constraints, others)
         job.alone = alone
         self._check_new(user, job, name)
-        coordinator = self._coordinate(job, self._inspector, partial(self._admit, user, job, index))
+        coordinator = self._new_coordinator(job, self._inspector, admit=partial(self._admit, user, job, index))
         coordinator.main.waking.submitter = user
         coordinator.main.waking.check_tokens = self.requests.check_tokens
-        return self._begin(user, coordinator)
+        return self._start(user, coordinator)
 
     def begin(
         self, user: User, workload: str, *, model: str, constraints: dict[str, Any], work: bytes, name: str = ""
@@ -224,23 +334,21 @@ class Registry:
         """
         _check_constraints(constraints)
         job = WorkloadJob(
-            new_id(self._site, self._token_hex),
-            model,
-            workload,
-            constraints,
-            self._site,
+            id=new_id(self._site, self._token_hex),
+            model=model,
+            strategy=workload,
+            constraints=constraints,
+            owner=self._site,
             alone=True,
             rights=Rights(user.name),
             workload=workload,
             work=work,
         )
         self._check_new(user, job, name)
-        return self._begin(user, self._workloads[workload](job))
+        return self._start(user, self._workloads[workload](job))
 
     def _check_new(self, user: User, job: OwnedJob, name: str) -> None:
-        """Give a new job the alias `name`. Raises MeshError if the name is invalid or the user may not start the job
-        now.
-        """
+        """Check that the user may start a job now, and give it the additional `name`. Raises the errors of `submit`."""
         if self._closing:
             raise PeerUnreachable(f"{self._site} is leaving the mesh: submit to another peer")
         job.add_name(name)
@@ -248,10 +356,11 @@ class Registry:
         unused = [] if job.workload else self._unused_jobs_of(user)  # `_admit` ends them once the job has a plan
         check_jobs(user, len(self._jobs_of(user)) - len(unused))
 
-    def _begin(self, user: User, coordinator: Workload) -> OwnedJob:
+    def _start(self, user: User, coordinator: Workload) -> OwnedJob:
+        """Register a new job as held by `user`, run its control loop, and publish it."""
         coordinator.job.rights.submitted(user)
         self._coordinators[coordinator.job.id] = coordinator
-        self._forget_old()
+        self._forget_oldest_ended()
         self._nursery.start_soon(coordinator.run)
         self._on_change()
         return coordinator.job
@@ -266,67 +375,77 @@ class Registry:
             self._on_change()
 
     async def wait_planned(self, user: User, job: OwnedJob) -> None:
-        """Wait until a submitted job has a plan, or starts fetching its model or waiting for sites, which may take
-        hours.
+        """Wait until a submitted job has a plan, or has begun to download its model or to wait for sites.
 
-        If the job is refused, raise its error and remove it, unless it was restored from disk and will be retried. If
-        the caller is cancelled first, its client never learns the job's id, so the job ends unless others share it. The
-        caller sets the timeout.
+        Those two can take hours, so the client is not kept waiting for them. The caller sets the timeout. If it is
+        cancelled, the client never learns the job's id, so the submission is taken back.
+
+        If the job is refused, this raises the job's error and forgets the job. A job that was restored from disk is
+        kept, because it will be tried again.
         """
         try:
             while job.plan is None and not job.ended and job.state != JobState.FETCHING and not job.waiting:
                 await job.changed()
         except trio.Cancelled:
-            last = job.rights.take_back(job.id, user)
-            if last and (coordinator := self._coordinators.pop(job.id, None)) is not None:
+            was_last = job.rights.take_back(job.id, user)
+            if was_last and (coordinator := self._coordinators.pop(job.id, None)) is not None:
                 coordinator.cancel()
             raise
         if job.plan is None and job.ended:
-            found = self._coordinators.get(job.id)
-            if not isinstance(found, Coordinator) or found.revival is None:
+            refused = self._coordinators.get(job.id)
+            if not isinstance(refused, Coordinator) or refused.revival is None:
                 self._coordinators.pop(job.id, None)
                 self._on_change()
             job.raise_if_ended()
 
+    # ---------------------------------------------------------------- previewing plans
+
     async def plan(self, model: str, strategy: str, constraints: dict[str, Any], user: User = _ANYBODY) -> Plan:
         """Return the plan that a job with this model, strategy and constraints would get, without starting the job.
 
-        It counts the sleeping sites that the user's job would wake. Raises PlanError if no plan fits, and the
-        `refusal` of those sites.
+        If the model does not fit the awake sites, the plan includes the sleeping sites that the user's job would wake.
+        Raises PlanError if no plan fits, and the error of `sleepers.refusal` if the user may not wake those sites.
         """
         if self.sources is not None and (holders := await self.sources.only_asleep(model)):
             raise PlanError(f"only {', '.join(sorted(holders))} has {shown(model)}, and sleeps: a submission wakes it")
-        job = self._job(User(""), model, strategy, constraints)
-        planning = self._coordinate(job, self._inspector, served=self.metrics.look(shown(model))).planning
+        job = self._new_job(_ANYBODY, model, strategy, constraints)
+        planning = self._new_coordinator(job, self._inspector, served=self.metrics.look(shown(model))).planning
         info = await open_with_adapters(model, job.wanted.adapters, self._inspector, self._drafters)
         info = await with_draft(info, job.wanted.draft_model, self._inspector, self._helpers)
         async with self.plan_limiter.place():
             try:
-                return (await planning.drafted(info, await planning.plan(info)))[1]
+                _, plan = await planning.drafted(info, await planning.plan(info))
+                return plan
             except TopologyError as error:
-                sleepers, plan_with = self._view.sleepers.known(), partial(planning.with_woken, info)
-                if not (chosen := await cheapest(sleepers, [user], fitting(plan_with))):
+                sleepers = self._view.sleepers.known()
+                plan_with = partial(planning.with_woken, info)
+                if not (to_wake := await cheapest(sleepers, [user], fitting(plan_with))):
                     why = held_up(await shortfall(sleepers, plan_with) or error, self._view, job.id)
                     raise PlanError("; ".join([why, *passed_over(sleepers)])) from None
-            plan = await plan_with(frozenset(each.name for each in chosen))
-            return replace(plan, why=(f"it would wait for {awaited(chosen)}", *plan.why))
+            plan = await plan_with(frozenset(sleeper.name for sleeper in to_wake))
+            return replace(plan, why=(f"it would wait for {awaited(to_wake)}", *plan.why))
 
     async def inspect(self, model: str) -> ModelInfo:
         """Inspect a model as its job would. Raises ModelError."""
         return await open_with_adapters(model, (), self._inspector, self._drafters)
 
     async def plan_awake(self, model: str, info: ModelInfo, freed: Callable[[], Mapping[str, int]] = dict) -> Plan:
-        """Plan an inspected model on the awake sites, with `freed()` more bytes by `site/device`. Raises PlanError."""
-        job = self._job(_ANYBODY, model, "auto", {})
-        planning = self._coordinate(job, self._inspector, served=self.metrics.look(shown(model))).planning
+        """Preview the plan of an inspected model on the awake sites only. Raises PlanError.
+
+        `freed()` returns bytes, by `site/device`, that count as free although other jobs still have them.
+        """
+        job = self._new_job(_ANYBODY, model, "auto", {})
+        planning = self._new_coordinator(job, self._inspector, served=self.metrics.look(shown(model))).planning
         async with self.plan_limiter.place():
             try:
                 return await planning.plan(info, freed=freed())
             except TopologyError as error:
                 raise PlanError(held_up(error, self._view, job.id)) from None
 
+    # ---------------------------------------------------------------- using and ending jobs
+
     def get(self, job: str) -> Workload:
-        """The coordinator of a job of this peer. Raises JobNotFound."""
+        """Return the coordinator of the job with this id. Raises JobNotFound unless this peer owns the job."""
         try:
             return self._coordinators[job]
         except KeyError:
@@ -334,12 +453,12 @@ class Registry:
 
     def grant(self, user: User, job: str, others: Collection[str]) -> OwnedJob:
         """Let other users use a job of the user. Raises JobNotFound, NotAllowed and RequestError."""
-        found = self.get(job).job
-        found.rights.check_own(job, user, "grant")
-        found.rights.grant(others, is_later=True)
-        found.notify()
+        owned = self.get(job).job
+        owned.rights.check_own(job, user, "grant")
+        owned.rights.grant(others, is_later=True)
+        owned.notify()
         self._on_change()
-        return found
+        return owned
 
     def usable(self, user: User, job: str) -> Coordinator:
         """Return the coordinator of a job that the user may send requests to.
@@ -360,24 +479,27 @@ class Registry:
         return coordinator
 
     def take_back(self, user: User, job_id: str, *, keep_alive_s: float = 0.0, request: str = "") -> Workload:
-        """Withdraw one submission of the user. `Workload.cancelled` says whether the job ends.
+        """Withdraw one of the user's submissions, and return the job's coordinator.
 
-        It ends with the last submission, or once it had no requests for `keep_alive_s` after that. A retry with the
-        same `request` id changes nothing. Raises JobNotFound, NotAllowed, and RequestError for a time out of bounds.
+        If no other submission holds the job, it ends, which `Workload.cancelled` shows. With `keep_alive_s` it stays
+        until it has had no requests for that long. A retry with the same idempotency key `request` changes nothing.
+
+        Raises JobNotFound, NotAllowed, and RequestError if `keep_alive_s` is out of bounds.
         """
         if not 0 <= keep_alive_s <= MAX_KEEP_ALIVE_S:
             raise RequestError(f"keep_alive_s is {keep_alive_s:g}: it must lie between 0 and {MAX_KEEP_ALIVE_S:g}")
         coordinator = self.get(job_id)
-        job, rights = coordinator.job, coordinator.job.rights
+        job = coordinator.job
+        rights = coordinator.job.rights
         if request in job.idempotency_keys:
             return coordinator
         if not rights.decides_keep_alive(user):
             keep_alive_s = job.keep_alive_s or keep_alive_s
-        is_last = rights.take_back(job.id, user)
-        has_let_go = user.name == rights.submitter and not rights.submissions[user.name]
-        if keep_alive_s and (is_last or has_let_go) and not job.ended and isinstance(coordinator, Coordinator):
+        was_last = rights.take_back(job.id, user)
+        submitter_has_left = user.name == rights.submitter and not rights.submissions[user.name]
+        if keep_alive_s and (was_last or submitter_has_left) and not job.ended and isinstance(coordinator, Coordinator):
             self.keep_for(job.id, keep_alive_s)
-        elif is_last:
+        elif was_last:
             self.withdraw(job.id)
         else:
             job.notify()  # its successors need to know how many submissions are left
@@ -399,20 +521,25 @@ class Registry:
         self._on_change()
 
     def keep_for(self, job: str, seconds: float) -> None:
-        """Let a model stay so long after each request, once no submission holds it. Raises JobNotFound."""
+        """Set how long a job that nobody holds stays after its last request. Raises JobNotFound."""
         coordinator = self.get(job)
         if not coordinator.job.keep_alive_s:
             self._nursery.start_soon(end_when_idle, coordinator)
         coordinator.job.set_keep_alive(seconds)
         self._on_change()  # other jobs may evict it from now on
 
+    # ---------------------------------------------------------------- quotas and evictions
+
     def _jobs_of(self, user: User) -> list[OwnedJob]:
-        """The jobs that the user submitted and that have not ended."""
+        """Return the jobs that the user submitted and that have not ended."""
         jobs = (coordinator.job for coordinator in self)
         return [job for job in jobs if job.rights.submitter == user.name and not job.ended]
 
     def _unused_jobs_of(self, user: User, displaced: Collection[str] = ()) -> list[str]:
-        """The ids of the user's jobs that make room in the quota, in the order in which they do."""
+        """Return the ids of the user's jobs that may be ended to make room in the quota, the first to go first.
+
+        `displaced` are the jobs that a new plan evicts anyway.
+        """
         claims = [
             Claim(job.id, self._site, job.priority, is_pinned=is_pinned(job), used_s=job.used_at_s)
             for job in self._jobs_of(user)
@@ -429,25 +556,24 @@ class Registry:
             raise PlanError(f"the plan has changed, and its index is now {plan.index}: see `mesh plan`")
         needed_bytes = sum(plan.needed_bytes.values())
         others = [other for other in self._jobs_of(user) if other is not job]
-        taken = {other.id: other.charged_bytes for other in others}
+        charged_bytes = {other.id: other.charged_bytes for other in others}
         unused = self._unused_jobs_of(user, plan.displaces)
-        for other in to_unload(user, taken, [each for each in unused if each != job.id], needed_bytes):
-            self.withdraw(other)
-        job.claimed_bytes, job.quota_bytes = needed_bytes, user.quota.memory_bytes or math.inf
+        candidates = [job_id for job_id in unused if job_id != job.id]
+        for job_id in to_unload(user, charged_bytes, candidates, needed_bytes):
+            self.withdraw(job_id)
+        job.claimed_bytes = needed_bytes
+        job.quota_bytes = user.quota.memory_bytes or math.inf
 
     def _quota_left(self, job: OwnedJob) -> float:
-        """The bytes of its submitter's memory quota that the user's jobs, mirrors and replicas leave."""
+        """Return the bytes left in the memory quota of a job's submitter, after all its jobs, mirrors and replicas."""
         submitter = job.rights.submitter
         if math.isinf(job.quota_bytes) or (not job.quota_bytes and submitter.startswith(LOCAL)):
             return math.inf
         jobs = self._jobs_of(User(submitter))
-        mirrored = sum(mirror.offer.standby.memory_bytes for each in jobs for mirror in each.mirrors)
-        taken = sum(each.charged_bytes for each in jobs)
-        scaled = sum(sum(plan.needed_bytes.values()) for each in jobs for plan in each.scaled.plans.values())
-        return job.quota_bytes - taken - mirrored - scaled
-
-    def __contains__(self, job: str) -> bool:
-        return job in self._coordinators
+        mirror_bytes = sum(mirror.offer.standby.memory_bytes for owned in jobs for mirror in owned.mirrors)
+        job_bytes = sum(owned.charged_bytes for owned in jobs)
+        replica_bytes = sum(sum(plan.needed_bytes.values()) for owned in jobs for plan in owned.scaled.plans.values())
+        return job.quota_bytes - job_bytes - mirror_bytes - replica_bytes
 
     async def evict(self, request: peer_pb2.DisplaceRequest) -> None:
         """Evict a job, or a replica that follows load, and wait until its workers are gone.
@@ -475,10 +601,10 @@ class Registry:
             raise RequestError(f"job {request.job} of {self._site} has requests", field="only_idle")
         return await coordinator.evict(f"displaced by job {request.by} of priority {request.priority}")
 
+    # ---------------------------------------------------------------- handing jobs over
+
     async def close(self, grace_s: float) -> None:
-        """Stop accepting jobs, and hand over or end the existing ones
-        (`mesh.daemon.owner.shutdown.hand_over_or_end`).
-        """
+        """Stop accepting jobs, and hand the existing ones to their successors or end them. See `shutdown`."""
         self._closing = True
         self.requests.end_abandoned()
         await hand_over_or_end(
@@ -490,7 +616,10 @@ class Registry:
         )
 
     def pass_on(self, coordinator: Workload) -> None:
-        """Hand a job to its first successor while this peer stays, and publish it until that one has had its time."""
+        """Hand a job to its first successor although this peer stays in the mesh.
+
+        This peer goes on publishing the job for `PASSED_ON_S`, so that it does not vanish from the mesh in between.
+        """
 
         async def unpublish() -> None:
             await trio.sleep(PASSED_ON_S)
@@ -501,25 +630,32 @@ class Registry:
         self._nursery.start_soon(unpublish)
 
     def _hand_over(self, coordinator: Workload) -> None:
+        """Leave a job and its running workers to its first successor, and keep a copy of its state to publish."""
         job = coordinator.job
         self.handed_over.append(replace(job, state=JobState.RECOVERING, scaled=copy(job.scaled)))
         coordinator.hand_over()
         self.give_up(job.id, job.successors.sites[0])
 
-    async def _has_files(self, coordinator: Workload, model: str, adapters: Sequence[str]) -> bool:
-        """Whether a job runs the files that a submission's `model`, which may be an adapter, and `adapters` are now."""
-        job, info = coordinator.job, coordinator.info if isinstance(coordinator, Coordinator) else None
+    # ---------------------------------------------------------------- comparing and constructing jobs
+
+    async def _serves_same_files(self, coordinator: Workload, model: str, adapters: Sequence[str]) -> bool:
+        """Whether a job runs the files that the names `model` and `adapters` mean now.
+
+        Equal names are not enough, since a file may have been replaced. `model` may itself name an adapter.
+        """
+        job = coordinator.job
+        info = coordinator.info if isinstance(coordinator, Coordinator) else None
         if model == job.model and not adapters and self.sources is not None and await self.sources.only_asleep(model):
             return True  # nobody can tell otherwise before a site with the files is awake
         # A job that is being taken over has its plan before its model is opened.
         spec = info.spec if info is not None else job.plan and job.plan.model
-        contents = [each.content for each in spec.adapters] if spec else []
+        contents = [adapter.content for adapter in spec.adapters] if spec else []
         if not (spec and spec.default_adapter):
             contents.insert(0, job.content)
-        named = zip((model, *adapters), contents, strict=False)
-        return all([await self._serves(name, _with_content(job, content)) for name, content in named])
+        pairs = zip((model, *adapters), contents, strict=False)
+        return all([await self._serves(name, _with_content(job, content)) for name, content in pairs])
 
-    def _job(
+    def _new_job(
         self, user: User, model: str, strategy: str, constraints: dict[str, Any], others: Collection[str] = ()
     ) -> OwnedJob:
         """Validate a submission and create its job. Raises RequestError."""
@@ -529,33 +665,40 @@ class Registry:
             raise RequestError(f"the name of a model has 1 to {MAX_MODEL_CHARACTERS} printable characters")
         _check_constraints(constraints)
         job = OwnedJob(
-            new_id(self._site, self._token_hex), model, strategy, constraints, self._site, rights=Rights(user.name)
+            id=new_id(self._site, self._token_hex),
+            model=model,
+            strategy=strategy,
+            constraints=constraints,
+            owner=self._site,
+            rights=Rights(user.name),
         )
         job.rights.grant(others)
         return job
 
-    def _coordinate(
+    def _new_coordinator(
         self,
         job: OwnedJob,
         inspector: Inspector,
         admit: Callable[[Plan], None] = lambda plan: None,
         served: RequestTotals | None = None,
     ) -> Coordinator:
+        """Construct a job's coordinator without starting it. A preview uses only its planner."""
+
         def changed() -> None:
-            if names := coordinator.requests.with_breaks:
-                self.requests.end_unclaimed(job.id, names)
+            if interrupted := coordinator.requests.with_breaks:
+                self.requests.end_unclaimed(job.id, interrupted)
             self._on_change()
 
         coordinator = Coordinator(
-            job,
-            self._view,
-            inspector,
-            changed,
+            job=job,
+            view=self._view,
+            inspector=inspector,
+            on_change=changed,
             spawn=self._nursery.start_soon,
             helpers=self._helpers,
             served=served or self.metrics.count_for(shown(job.model)),
             admit=admit,
-            freeing=lambda: any(each.frees_memory for each in self),
+            freeing=lambda: any(other.frees_memory for other in self),
             quota_left=partial(self._quota_left, job),
             drafters=self._drafters,
             fetch=self._fetch,
@@ -566,15 +709,19 @@ class Registry:
         return coordinator
 
     def _cached_plan(self, job: OwnedJob, info: ModelInfo) -> Plan | None:
-        """The plan of the latest job like `job` that was unloaded after it had left prefixes on disk."""
-        wanted = JobState.CANCELLED, info.spec.name, job.strategy, job.constraints
-        cached = [each.job for each in self if isinstance(each, Coordinator) and each.cache_keys.are_used]
-        alike = [
-            each
-            for each in cached
-            if each.plan and (each.state, each.plan.model.name, each.strategy, each.constraints) == wanted
-        ]
-        return alike[-1].plan if alike else None
+        """Return the plan of the latest equal job that was unloaded and has left prefixes on disk, or None."""
+        wanted = (JobState.CANCELLED, info.spec.name, job.strategy, job.constraints)
+        for coordinator in reversed(self._coordinators.values()):
+            if isinstance(coordinator, Coordinator) and coordinator.cache_keys.are_used:
+                former = coordinator.job
+                if (
+                    former.plan
+                    and (former.state, former.plan.model.name, former.strategy, former.constraints) == wanted
+                ):
+                    return former.plan
+        return None
+
+    # ---------------------------------------------------------------- ownership and published state
 
     @property
     def closing(self) -> bool:
@@ -582,9 +729,15 @@ class Registry:
         return self._closing
 
     def resume(self, record: JobRecord, find: Inspector, how: Takeover | Revive) -> OwnedJob:
-        """Go on with a job from its record, after its owner's loss or this peer's restart. `find` opens its model.
+        """Continue a job from its record, after the loss of its owner or a restart of this peer.
 
-        The job replaces a dormant copy, which knows less than a successor, or an attempt that has failed.
+        It replaces any job of the same id here: a dormant copy from disk, which knows less than a successor does, or an
+        earlier attempt that has failed.
+
+        Args:
+            record: What the former owner has replicated to this site, or what this peer has stored.
+            find: Opens the job's model. Its draft model and adapters are opened as usual.
+            how: A `Takeover`, or after a restart the function that prepares the job before its main ring runs.
         """
 
         async def inspector(model: str) -> ModelInfo:
@@ -598,8 +751,9 @@ class Registry:
         if isinstance(job, WorkloadJob):
             coordinator = self._workloads[job.workload](job)
         else:
-            coordinator = serving = self._coordinate(job, inspector)
+            serving = self._new_coordinator(job, inspector)
             serving.revival = None if isinstance(how, Takeover) else how
+            coordinator = serving
         self._coordinators[job.id] = coordinator
         if isinstance(how, Takeover):
             job.ownership.provisional = how.is_provisional
@@ -611,7 +765,7 @@ class Registry:
         return job
 
     def set_provisional(self, job: OwnedJob, provisional: bool) -> None:
-        """Weaken this site's claim to a job, or let it count in full again."""
+        """Record and publish whether this site's ownership of a job is provisional. See `Ownership.provisional`."""
         job.ownership.provisional = provisional
         self._on_change()
 
@@ -621,7 +775,7 @@ class Registry:
         self._on_change()
 
     def set_outdated(self, job: OwnedJob, is_outdated: bool) -> None:
-        """Record and publish whether one of a job's companions is replaced."""
+        """Record and publish `OwnedJob.is_outdated`. No later submission joins an outdated job."""
         if job.is_outdated != is_outdated:
             job.is_outdated = is_outdated
             self._on_change()
@@ -635,21 +789,14 @@ class Registry:
         self._forget(job)
         self._on_change()
 
-    def _forget_old(self) -> None:
-        ended = [name for name, coordinator in self._coordinators.items() if coordinator.job.ended]
-        for name in ended[:-MAX_ENDED_JOBS]:
-            self._forget(name)
+    def _forget_oldest_ended(self) -> None:
+        ended = [job_id for job_id, coordinator in self._coordinators.items() if coordinator.job.ended]
+        for job_id in ended[:-MAX_ENDED_JOBS]:
+            self._forget(job_id)
 
-    def _forget(self, name: str) -> None:
-        self.metrics.keep(self._coordinators.pop(name))
-
-
-def _longer_context(job: OwnedJob, requested: Constraints, user: User) -> int:
-    """The context that a submission may grow `job` to, or 0."""
-    if job.plan is None or not job.context_may_grow or not job.rights.may_resize(user):
-        return 0
-    context = requested.context or 0
-    return context if job.plan.context <= context <= job.plan.model.context else 0
+    def _forget(self, job_id: str) -> None:
+        """Remove a job from the registry. Its counts stay in the metrics."""
+        self.metrics.keep(self._coordinators.pop(job_id))
 
 
 def _check_constraints(constraints: dict[str, Any]) -> None:
@@ -661,6 +808,7 @@ def _check_constraints(constraints: dict[str, Any]) -> None:
 
 
 def _with_content(job: OwnedJob, content: str) -> OwnedJob:
+    """Return a copy of a job with the id of other files, so that `Serves` can check an adapter like a model."""
     job = copy(job)
     job.content = content
     return job

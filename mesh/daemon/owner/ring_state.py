@@ -72,7 +72,7 @@ class RingState:
     overdue: MeshError | None = None
     #: Whether a mirror is taking over, with the KV caches of the ring's requests.
     is_failing_over: bool = False
-    #: Whether the job's files were replaced, by the last `JobContext.can_reload`.
+    #: Whether the job's files were replaced, by the last `JobControl.can_reload`.
     has_replaced_files: bool = False
     #: Why the ring has failed.
     error: MeshError | None = None

@@ -1,6 +1,14 @@
-"""Users' requests about any job of the mesh. Requests about other peers' jobs are forwarded to the owner.
+"""Lets a user reach any job of the mesh through this peer, whichever peer owns the job.
 
-The caller's credential is forwarded too, so that the owner knows the user.
+`mesh_service` and the HTTP port pass their calls about an existing job to this module. There are three cases:
+
+- This peer owns the job. The call goes to `mesh.daemon.owner.registry`.
+- Gossip names another owner. The call is forwarded there with the caller's credential, so that the owner checks the
+  user's rights itself. Only if a ring of the job lies at this site may a request skip the owner (`DirectRings`).
+- The owner is lost. The call waits until a successor has taken the job over (`search`), and is repeated there.
+
+For example, a client streams an answer through fra from a job that ams owns, and ams fails after 20 tokens. When lon
+has taken the job over, fra sends it the request together with those 20 tokens. The client sees only a pause.
 """
 
 from __future__ import annotations
@@ -21,7 +29,7 @@ from mesh.daemon.jobs.rights import Rights, User
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.direct.rings import DirectRings
 from mesh.daemon.owner.figures import described
-from mesh.daemon.owner.job import MAX_NAMES
+from mesh.daemon.owner.job import MAX_NAMES, OwnedJob
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.requests.streams import Events, JobMoved
 from mesh.daemon.owner.succession.claims import claim_of
@@ -52,8 +60,9 @@ RETURN_S = 20.0
 
 
 class AnyJob:
-    """Routes authenticated users' requests to any job of the mesh, here or at its owner, and follows a change
-    of owner.
+    """Routes users' calls to the owner of a job, and follows the job when its owner changes.
+
+    Most methods take the authenticated `caller`, and the `credential` that it has presented.
     """
 
     def __init__(
@@ -68,141 +77,167 @@ class AnyJob:
         direct: DirectRings | None = None,
         restart_wait_s: float = 0.0,
     ) -> None:
-        """`forwarding_credentials(site, caller, credential)` returns the credentials for forwarding a caller's call to
-        `site`. Unless the site `has_identity`, its account is an administrator at every peer. For `cache_salt` see
-        `SitePrefixes.salt`. `direct` answers requests from rings at this site. For `restart_wait_s` see `PeerConfig`.
+        """Set up the routing. Start `run` in a nursery next.
+
+        Args:
+            registry: The jobs that this peer owns.
+            view: Tells which sites are alive, and their addresses.
+            elsewhere: Returns the owner and the gossip entry of each job of another peer, by the job's id.
+            forwarding_credentials: Takes `(site, caller, credential)`, and returns the credentials with which to
+                forward that caller's call to that site.
+            has_identity: Whether the site has an identity. If not, its local account is an administrator at every peer.
+            cache_salt: Returns a user's salt for the prefix cache. See `SitePrefixes.salt`.
+            direct: Answers requests for other peers' jobs from their rings at this site.
+            restart_wait_s: How long a job that was restored from disk waits for its former sites.
         """
         #: Called with the user, the prompt's tokens and the answer's when a request that entered the mesh here ends.
         self.on_usage: Callable[[str, int, int], None] = lambda user, prompt_tokens, tokens: None
         #: How many requests that entered here are being answered.
         self.requests = 0
-        self._has_identity, self._cache_salt = has_identity, cache_salt
+        self._has_identity = has_identity
+        self._cache_salt = cache_salt
         self._direct = direct
         self._restart_wait_s = restart_wait_s
         #: When a site last started or came back, this one included.
-        self._arrived_at = trio.current_time()
+        self._last_arrival_at = trio.current_time()
         self._registry = registry
         self._view = view
         self._elsewhere = elsewhere
         self._forwarding_credentials = forwarding_credentials
+        #: This event is set, and replaced, whenever any job's owner may have changed.
         self._owners_changed = trio.Event()
+        #: The ids of the jobs for which `verify` is running.
         self._verifying: set[str] = set()
         #: The reply streams from other peers, each with its job and site.
         self._forwarded: dict[ReplyStream[Any], tuple[str, str]] = {}
 
     async def run(self, changes: Callable[[], AbstractContextManager[AsyncIterator[Any]]]) -> None:
-        """Refresh the jobs' owners whenever gossip changes, until cancelled. `changes()` subscribes to gossip's
-        events.
+        """Call `refresh_owners` whenever gossip has news of members or jobs, until cancelled.
+
+        `changes()` subscribes to gossip's events.
         """
-        gossiped = trio.Event()
+        has_news = trio.Event()
 
         async def listen() -> None:
             with changes() as events:
                 async for event in events:
                     if event.kind in ("joined", "restarted"):
-                        self._arrived_at = trio.current_time()
+                        self._last_arrival_at = trio.current_time()
                     if event.key in ("", "jobs"):  # a member joins or leaves, or publishes its jobs
-                        gossiped.set()
+                        has_news.set()
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(listen)
             while True:
-                await gossiped.wait()
-                gossiped = trio.Event()
+                await has_news.wait()
+                has_news = trio.Event()
                 self.refresh_owners()
                 await trio.sleep(REFRESH_S)
 
     def refresh_owners(self) -> None:
-        """Wake calls that wait for a job's owner, and close forwarded streams whose job has moved, even if still
-        connected.
+        """Wake the calls that wait for a job's owner, and close the forwarded streams of jobs that have moved.
+
+        Such a stream may never end by itself, because its connection to the former owner can stay open.
         """
         self._owners_changed.set()
         self._owners_changed = trio.Event()
-        known = self._elsewhere() if self._forwarded else {}
+        published = self._elsewhere() if self._forwarded else {}
         for replies, (job, site) in list(self._forwarded.items()):
-            if job in self._registry or known.get(job, (site,))[0] != site:
+            has_moved = job in self._registry or (job in published and published[job][0] != site)
+            if has_moved:
                 del self._forwarded[replies]
                 replies.close()
 
     def known(self, caller: Caller) -> Iterator[JobLocation]:
-        """All known jobs that serve a model. Those of this peer come first and include ended ones."""
+        """Yield every known job that serves a model. This peer's own jobs come first, and include ended ones."""
         user = user_of(caller, self._view.site)
-        for job in (coordinator.job for coordinator in self._registry if not coordinator.job.workload):
-            context = 0 if job.plan is None else job.plan.context
-            rights, names = job.rights, (*job.names, job.model_name)
-            mine = rights.submitter == user.name
-            yield JobLocation(
-                job.id,
-                names,
-                job.model,
-                job.state,
-                own=True,
-                mine=mine,
-                usable=rights.may_use(user, is_open=self._registry.is_open()),
-                context=context,
-                error=job.error,
-                lacking="" if job.loads_on_request else job.lacking,  # it has only lost a race for memory
-                gives_way=not job.held,
-                adapters=job.adapter_names,
-                expected_by=self._expected_by(is_dormant=job.ownership.dormant),
-                fingerprint=job.fingerprint,
-                is_outdated=job.is_outdated,
-                is_tentative=job.loads_on_request and job.state == JobState.PLANNING and not job.waiting,
-            )
+        for coordinator in self._registry:
+            if not coordinator.job.workload:
+                yield self._own_location(coordinator.job, user)
+        is_account = caller.kind == "local" and self._has_identity
         for job_id, (_, entry) in self._elsewhere().items():
-            if entry.workload:
-                continue
-            mine = entry.user == user.name
-            is_account = caller.kind == "local" and self._has_identity
-            usable = self._account_may_use(user.name, entry) if is_account else user.acts_for(entry.user)
-            yield JobLocation(
-                job_id,
-                (*entry.names[:MAX_NAMES], entry.model),
-                "",
-                entry.state,
-                False,
-                mine,
-                usable,
-                lacking=entry.waiting if entry.state == JobState.RECOVERING and not entry.requested else "",
-                gives_way=entry.priority == LOWEST,
-                adapters=entry.adapters[:MAX_ADAPTERS],
-                expected_by=self._expected_by(is_dormant=entry.dormant is not None),
-                fingerprint=Fingerprint(sampled=entry.fingerprint),
-                is_outdated=entry.outdated,
-                is_tentative=entry.requested and entry.state == JobState.PLANNING and not entry.waking,
-            )
+            if not entry.workload:
+                yield self._published_location(job_id, entry, user, is_account=is_account)
+
+    def _own_location(self, job: OwnedJob, user: User) -> JobLocation:
+        """Describe a job of this peer, for routing the requests of `user`."""
+        return JobLocation(
+            job=job.id,
+            names=(*job.names, job.model_name),
+            path=job.model,
+            state=job.state,
+            own=True,
+            mine=job.rights.submitter == user.name,
+            usable=job.rights.may_use(user, is_open=self._registry.is_open()),
+            context=0 if job.plan is None else job.plan.context,
+            error=job.error,
+            lacking="" if job.loads_on_request else job.lacking,  # it has only lost a race for memory
+            gives_way=not job.held,
+            adapters=job.adapter_names,
+            expected_by=self._expected_by(is_dormant=job.ownership.dormant),
+            fingerprint=job.fingerprint,
+            is_outdated=job.is_outdated,
+            is_tentative=job.loads_on_request and job.state == JobState.PLANNING and not job.waiting,
+        )
+
+    def _published_location(self, job_id: str, entry: PublishedJob, user: User, *, is_account: bool) -> JobLocation:
+        """Describe another peer's job from its gossip entry. `is_account` means that `user` is this site's account."""
+        return JobLocation(
+            job=job_id,
+            names=(*entry.names[:MAX_NAMES], entry.model),
+            path="",
+            state=entry.state,
+            own=False,
+            mine=entry.user == user.name,
+            usable=self._account_may_use(user.name, entry) if is_account else user.acts_for(entry.user),
+            lacking=entry.waiting if entry.state == JobState.RECOVERING and not entry.requested else "",
+            gives_way=entry.priority == LOWEST,
+            adapters=entry.adapters[:MAX_ADAPTERS],
+            expected_by=self._expected_by(is_dormant=entry.dormant is not None),
+            fingerprint=Fingerprint(sampled=entry.fingerprint),
+            is_outdated=entry.outdated,
+            is_tentative=entry.requested and entry.state == JobState.PLANNING and not entry.waking,
+        )
 
     def _expected_by(self, *, is_dormant: bool) -> float:
-        """See `JobLocation.expected_by`. A dormant job first waits for all its former sites."""
-        return self._arrived_at + RETURN_S + (self._restart_wait_s if is_dormant else 0.0)
+        """Return the time by which a waiting job should have a plan, if the last site to arrive gives it one.
+
+        A dormant job, which was restored from disk, first waits for all its former sites.
+        """
+        return self._last_arrival_at + RETURN_S + (self._restart_wait_s if is_dormant else 0.0)
 
     def _account_may_use(self, account: str, entry: PublishedJob) -> bool:
         """Whether an account may use another peer's job, going by its gossip entry. The owner decides."""
         return Rights.from_published(entry.user, entry.granted).may_use(User(account), is_open=self._registry.is_open())
 
     async def submitted(self, request: str) -> mesh_pb2.JobStatus | None:
-        """The status of the job that was submitted earlier with the idempotency key `request`; None if there is none.
+        """Return the status of the job that was submitted with the idempotency key `request`, or None.
 
-        The job may be here, or at a peer that the client has lost. Waits until the job has a plan.
+        The job may be here, or at a peer that the client has lost. If it is being planned, this waits for the plan.
         """
         while request:
-            changed, status = self._owners_changed, self._answer_to(request)
+            changed = self._owners_changed
+            status = self._status_by_key(request)
             if status is None or status.state != JobState.PLANNING:
                 return status
             await changed.wait()
         return None
 
-    def _answer_to(self, request: str) -> mesh_pb2.JobStatus | None:
+    def _status_by_key(self, key: str) -> mesh_pb2.JobStatus | None:
+        """Look an idempotency key up in this peer's jobs, and then in those that others have published."""
         for coordinator in self._registry:
-            if request in coordinator.job.idempotency_keys:
+            if key in coordinator.job.idempotency_keys:
                 return self.for_client(coordinator.job.status())
         for job, (owner, entry) in self._elsewhere().items():
-            if mark(owner, request) in entry.asked:
+            if mark(owner, key) in entry.asked:
                 return self.for_client(status_from_gossip(job, owner, entry), entry)
         return None
 
     def for_client(self, status: mesh_pb2.JobStatus, entry: PublishedJob | None = None) -> mesh_pb2.JobStatus:
-        """A job's status with its `prompt_peers`. Another peer's job needs its gossip `entry`."""
+        """Add `prompt_peers` to the status of a job whose constraints keep its prompts from some sites.
+
+        They are the peers to which a client may fail over. For another peer's job, pass its gossip `entry`.
+        """
         if entry is not None and entry.confined:
             sites = frozenset(entry.successors)
         elif status.job in self._registry and (job := self._registry.get(status.job).job).confines_prompts:
@@ -216,13 +251,18 @@ class AnyJob:
 
     def site_of(self, job: str) -> str | None:
         """Return the name of the job's owner if that is another site and is known."""
-        known = None if job in self._registry else self._elsewhere().get(job)
-        return None if known is None or known[0] == self._view.site else known[0]
+        published = None if job in self._registry else self._elsewhere().get(job)
+        if published is None:
+            return None
+        owner, _ = published
+        return None if owner == self._view.site else owner
 
-    async def _owner(self, job: str, caller: Caller, credential: str) -> Connection | None:
-        """A connection to the other peer that owns the job; None if this one does, or the owner is unknown.
+    async def _connect_to_owner(self, job: str, caller: Caller, credential: str) -> Connection | None:
+        """Return a connection to the job's owner, which the caller closes; None if that is this peer or is unknown.
 
-        Raises ConnectionLost where the owner is lost, and no successor has taken its place yet.
+        Raises:
+            ConnectionLost: The owner is lost, and no successor has taken its place yet.
+            NotForwarded: Another peer has forwarded the call, and has to take it to the new owner itself.
         """
         if (site := self.site_of(job)) is None:
             return None
@@ -240,14 +280,14 @@ class AnyJob:
 
         If the owner is lost, the call is retried at its successor.
         """
-        search = self._search(job)
+        search = self._new_search(job)
         while True:
             owner = None
             try:
-                owner = await self._owner(job, caller, credential)
+                owner = await self._connect_to_owner(job, caller, credential)
                 return await call(owner)
             except LOST as error:
-                await search.go_on(error)
+                await search.wait_to_retry(error)
             finally:
                 if owner is not None:
                     owner.close()
@@ -256,23 +296,27 @@ class AnyJob:
         self, request: mesh_pb2.JobRef, caller: Caller, credential: str
     ) -> AsyncGenerator[mesh_pb2.JobStatus, None]:
         """Yield a job's status after every change, also across a change of owner."""
-        search = self._search(request.job)
+        search = self._new_search(request.job)
         while True:
             try:
-                async with aclosing(self._watch(request, caller, credential)) as statuses:
+                async with aclosing(self._watch_present_owner(request, caller, credential)) as statuses:
                     async for status in statuses:
-                        search.over()
+                        search.note_answer()
                         yield status
                 return
             except LOST as error:
-                await search.go_on(error)
+                await search.wait_to_retry(error)
 
-    async def _watch(
+    async def _watch_present_owner(
         self, request: mesh_pb2.JobRef, caller: Caller, credential: str
     ) -> AsyncGenerator[mesh_pb2.JobStatus, None]:
-        owner = await self._owner(request.job, caller, credential)
-        own = self._registry.get(request.job).job.watch() if owner is None else self._forward(owner, "Watch", request)
-        async with aclosing(own) as statuses:
+        """Yield a job's statuses from its present owner. Raises an error in `LOST` when that owner is gone."""
+        owner = await self._connect_to_owner(request.job, caller, credential)
+        if owner is None:
+            statuses = self._registry.get(request.job).job.watch()
+        else:
+            statuses = self._forward(owner, "Watch", request)
+        async with aclosing(statuses):
             async for status in statuses:
                 if owner is None and request.job not in self._registry:
                     raise JobMoved(f"job {request.job} has another owner now")
@@ -284,8 +328,8 @@ class AnyJob:
         async def call(owner: Connection | None) -> mesh_pb2.Document:
             if owner is None:
                 return mesh_pb2.Document(json=described(self._registry.get(request.job), self._view.recent()))
-            found: mesh_pb2.Document = await unary(owner, owner.stub.Describe, request, "describe a job", PLAN_S)
-            return found
+            reply: mesh_pb2.Document = await unary(owner, owner.stub.Describe, request, "describe a job", PLAN_S)
+            return reply
 
         return await self.ask(request.job, caller, credential, call)
 
@@ -294,17 +338,18 @@ class AnyJob:
 
         async def call(owner: Connection | None) -> mesh_pb2.Document:
             if owner is not None:
-                found: mesh_pb2.Document = await unary(owner, owner.stub.Verify, request, "verify", VERIFY_S)
-                return found
+                reply: mesh_pb2.Document = await unary(owner, owner.stub.Verify, request, "verify", VERIFY_S)
+                return reply
             user = user_of(caller, self._view.site)
-            main = self._registry.usable(user, request.job)
+            coordinator = self._registry.usable(user, request.job)
             if request.job in self._verifying:
                 raise PeerBusy(f"job {request.job} is being verified already")
             self._verifying.add(request.job)
             try:
-                constraints = main.job.wanted
-                stages = await verify(main.job, main.serving, self._view, user.name, constraints)
-                for replica in [each for each in main.replicas if each.serving.ready]:
+                constraints = coordinator.job.wanted
+                stages = await verify(coordinator.job, coordinator.serving, self._view, user.name, constraints)
+                ready_replicas = [replica for replica in coordinator.replicas if replica.serving.ready]
+                for replica in ready_replicas:
                     stages += await verify(replica.ring, replica.serving, self._view, user.name, constraints)
             finally:
                 self._verifying.discard(request.job)
@@ -314,73 +359,81 @@ class AnyJob:
 
     async def publish(self, request: mesh_pb2.PublishSpec, caller: Caller, credential: str) -> mesh_pb2.Document:
         """Publish a training's checkpoint as a model. See `Workload.publish`."""
-        if (owner := await self._owner(request.job, caller, credential)) is not None:
+        if (owner := await self._connect_to_owner(request.job, caller, credential)) is not None:
             try:
-                found: mesh_pb2.Document = await unary(owner, owner.stub.Publish, request, "publish", PUBLISH_S)
-                return found
+                reply: mesh_pb2.Document = await unary(owner, owner.stub.Publish, request, "publish", PUBLISH_S)
+                return reply
             finally:
                 owner.close()
-        user, run = user_of(caller, self._view.site), self._registry.get(request.job)
-        run.job.rights.check_own(request.job, user, "publish")
-        return mesh_pb2.Document(json=json.dumps(await run.publish(request.name, user.name)))
+        user = user_of(caller, self._view.site)
+        training = self._registry.get(request.job)
+        training.job.rights.check_own(request.job, user, "publish")
+        return mesh_pb2.Document(json=json.dumps(await training.publish(request.name, user.name)))
 
     async def generate(
         self, request: mesh_pb2.GenerateRequest, caller: Caller, credential: str, *, may_switch: bool = False
     ) -> AsyncGenerator[mesh_pb2.GenerateEvent, None]:
         """Yield the events of one request. A request with an id resumes at the successor if the job's owner is lost.
 
-        Closing the iterator means that the client has gone, and ends the request everywhere. It does not while this
-        peer is leaving, or if another peer forwarded the request: see `mesh.daemon.owner.requests.streams`. If the
-        client `may_switch` to another peer, the request waits a moment for that.
+        Closing the iterator means that the client has gone, and normally ends the request at the owner too. The request
+        is left running if this peer is leaving the mesh, or if another peer has forwarded it, since the client may then
+        come back by another way (`mesh.daemon.owner.requests.streams`). `may_switch` says that the client can move to
+        another peer by itself, so the owner waits a moment before it ends the request.
         """
-        received, search = [*request.received], self._search(request.job)
-        forwarded, request.forwarded = request.forwarded, True
+        received = [*request.received]
+        search = self._new_search(request.job)
+        was_forwarded = request.forwarded
+        request.forwarded = True
         request.cache_salt = request.cache_salt or self._cache_salt(user_of(caller, self._view.site).name)
-        resumed_at = len(received)
-        prompts: dict[int, int] = {}  # tokens by input, because events are repeated after a failover
-        direct = None if forwarded else self._from_own_ring(request, caller)
+        received_before = len(received)
+        # The counts are kept by input and not summed, because events are repeated after a failover.
+        prompt_tokens: dict[int, int] = {}
+        direct_events = None if was_forwarded else self._from_own_ring(request, caller)
         self.requests += 1
         try:
             while True:
                 try:
-                    if direct is not None:
-                        events = direct
-                    elif (owner := await self._owner(request.job, caller, credential)) is not None:
+                    if direct_events is not None:
+                        events = direct_events
+                    elif (owner := await self._connect_to_owner(request.job, caller, credential)) is not None:
                         events = self._forward(owner, "Generate", request)
                     else:
                         events = self._registry.requests.generate(user_of(caller, self._view.site), request)
-                    is_complete = direct is None
+                    # A ring at this site may stop without finishing the answer. The owner then continues it.
+                    is_complete = direct_events is None
                     async with aclosing(events):
                         async for event in events:
                             received += event.token_ids
                             if event.HasField("output"):
-                                prompts[event.output.index] = event.output.prompt_tokens
-                            elif event.prompt_tokens and not resumed_at:
-                                prompts.setdefault(0, event.prompt_tokens)
+                                prompt_tokens[event.output.index] = event.output.prompt_tokens
+                            elif event.prompt_tokens and not received_before:
+                                prompt_tokens.setdefault(0, event.prompt_tokens)
                             is_complete |= bool(event.finish_reason)
-                            search.over()
+                            search.note_answer()
                             yield event
                     if is_complete:
                         return
                 except LOST as error:
                     if not request.request:
                         raise
-                    await search.go_on(error)
-                request.received[:], direct = received, None
+                    await search.wait_to_retry(error)
+                request.received[:] = received
+                direct_events = None
         except (GeneratorExit, trio.Cancelled):
-            if request.request and not forwarded and direct is None and not self._registry.closing:
-                gone = mesh_pb2.RequestRef(job=request.job, request=request.request, at_once=not may_switch)
+            if request.request and not was_forwarded and direct_events is None and not self._registry.closing:
+                abandoned = mesh_pb2.RequestRef(job=request.job, request=request.request, at_once=not may_switch)
                 with trio.move_on_after(ABANDON_S, shield=True), suppress(MeshError):
-                    await self.abandon(gone, caller, credential)
+                    await self.abandon(abandoned, caller, credential)
             raise
         finally:
             self.requests -= 1
-            tokens = len(received) - resumed_at
-            if (prompts or tokens) and not (caller.through if self._has_identity else forwarded):
-                self.on_usage(user_of(caller, self._view.site).name, sum(prompts.values()), tokens)
+            new_tokens = len(received) - received_before
+            entered_here = not (caller.through if self._has_identity else was_forwarded)
+            if entered_here and (prompt_tokens or new_tokens):
+                self.on_usage(user_of(caller, self._view.site).name, sum(prompt_tokens.values()), new_tokens)
 
     def _from_own_ring(self, request: mesh_pb2.GenerateRequest, caller: Caller) -> Events | None:
-        """A request's events from this site's ring of another site's job, if it has one: see `DirectRings.generate`."""
+        """Return a request's events from this site's ring of another peer's job, or None if the owner must serve it."""
         if self._direct is None or (owner := self.site_of(request.job)) is None:
             return None
         user = user_of(caller, self._view.site)
@@ -399,18 +452,19 @@ class AnyJob:
 
         await self.ask(request.job, caller, credential, call)
 
-    def _search(self, job: str) -> OwnerSearch:
-        site, first = self._elsewhere().get(job, ("", PublishedJob()))
+    def _new_search(self, job: str) -> OwnerSearch:
+        """Create the retry state for one call about a job, from what is known of its owner now."""
+        first_owner, first_entry = self._elsewhere().get(job, ("", PublishedJob()))
 
         def appointed() -> bool:
             if job in self._registry:
                 return True
-            owner, entry = self._elsewhere().get(job, (site, PublishedJob()))
-            return owner != site or bool(entry.successors)
+            owner, entry = self._elsewhere().get(job, (first_owner, PublishedJob()))
+            return owner != first_owner or bool(entry.successors)
 
         return OwnerSearch(
-            job in self._registry or bool(first.successors),
-            is_there=lambda: self._view.alive(site),
+            successors=job in self._registry or bool(first_entry.successors),
+            is_there=lambda: self._view.alive(first_owner),
             changed=lambda: self._owners_changed,
             appointed=appointed,
         )
@@ -422,8 +476,8 @@ class AnyJob:
             if owner is None:
                 user = user_of(caller, self._view.site)
                 return await self._registry.usable(user, request.job).requests.tokenize(request, user)
-            found: mesh_pb2.Tokenized = await unary(owner, owner.stub.Tokenize, request, "tokenize", PLAN_S)
-            return found
+            reply: mesh_pb2.Tokenized = await unary(owner, owner.stub.Tokenize, request, "tokenize", PLAN_S)
+            return reply
 
         return await self.ask(request.job, caller, credential, call)
 
@@ -432,7 +486,8 @@ class AnyJob:
 
         Raises JobMoved once the job has another owner.
         """
-        site, replies = self.site_of(request.job), None
+        site = self.site_of(request.job)
+        replies = None
         try:
             replies = ReplyStream[Any](owner.begin(getattr(owner.stub, method), request))
             self._forwarded[replies] = request.job, site or ""

@@ -1,6 +1,18 @@
-"""The gRPC service `Mesh` for clients. Each method is a line or two that calls other components.
+"""The gRPC service `Mesh`, where every call of a client enters the daemon.
 
-A request for a job of another peer is forwarded to that peer, so clients may call any of them.
+A client may call any peer. The peer that takes a submission becomes the job's *owner*, and `any_job` forwards later
+calls about the job to it. Methods with a capital letter are the RPCs. Where one has a twin in lower case, the HTTP port
+calls that twin. In both cases the caller has already been authenticated, and admitted to the method
+(`mesh.daemon.trust.guard`).
+
+A submission takes this path to a ring that serves. The modules from step 2 on are in `mesh.daemon.owner`.
+
+1. `MeshServicer.submit` resolves the model's name, and checks that the user may load it.
+2. `registry` adds the user to an equal job that is running, or creates a job.
+3. `coordinator` runs that job until it ends.
+4. `rings.main_ring` opens the model, and `rings.runner` gets a plan for it. The client now has its reply.
+5. `deployment.deploy` has the plan's sites load their shards and connect them. The job is now ready.
+6. `deployment.live_epoch` watches the ring. After a failure, `rings.runner` plans again.
 """
 
 from __future__ import annotations
@@ -79,18 +91,26 @@ class MeshServicer:
         logs: Read,
         events: Read,
     ) -> None:
-        """The callbacks and components:
+        """Connect the service to the parts of its peer.
 
-        - `caller(metadata)` identifies the caller of a call.
-        - `status(administrator)` returns the peer's status as such a user may see it.
-        - `check_name(model, administrator, fetches)` raises if such a user may not use this model name, or if the model
-          needs a download and `fetches` is false.
-        - `directory` resolves model names; without it they are used as given.
-        - `published` are the models that users have published here.
-        - `forget(site)` drops a lost site, and returns whether there was one.
-        - `drain(drained)` stops or resumes accepting new shards at this site. `pause(paused)` also frees its devices.
-        - `stored()` returns once the current state of this peer's jobs is on disk.
-        - `logs` and `events` read the peer's recent messages.
+        Args:
+            registry: The jobs that this peer owns.
+            view: The sites, devices and links of the mesh, as gossip reports them.
+            status: Returns the peer's status. Its argument says whether the reader is an administrator.
+            elsewhere: Returns the jobs that other peers have published.
+            jobs: Routes calls about a job to its owner.
+            caller: Identifies a caller from the metadata of the call.
+            check_name: Takes `(model, administrator, fetches)`. It raises if such a user may not name that model, or if
+                the model needs a download and `fetches` is false.
+            published: The models that users have published here.
+            directory: Resolves the names of models. Without it, names are used as given.
+            read_training: Checks the submission of a training. Without it, this peer takes none.
+            forget: Drops a lost site, and returns whether there was one.
+            drain: Stops accepting new shards at this site, or with False accepts them again.
+            pause: Does the same as `drain`, and also frees the site's devices.
+            stored: Returns once the current state of this peer's jobs is on disk.
+            logs: Reads the peer's recent log messages.
+            events: Reads the mesh's recent events.
         """
         self._registry = registry
         self._view = view
@@ -109,37 +129,37 @@ class MeshServicer:
         self._logs = logs
         self._events = events
         #: The catalog's repositories that the hub has refused, so that two errors do not recommend each other.
-        self._refused: set[str] = set()
+        self._refused_repositories: set[str] = set()
 
     async def Status(self, request: mesh_pb2.StatusRequest, context: CallContext) -> mesh_pb2.Document:
         """Return the status of this peer, with its members, devices and jobs."""
-        document = await _document(self._status(self._user(context).administrator))
+        document = await _encode_document(self._status(self._user(context).administrator))
         document.peers[:] = self._view.others()
         return document
 
     async def Topology(self, request: mesh_pb2.TopologyRequest, context: CallContext) -> mesh_pb2.Document:
         """Return the current snapshot of sites, devices and links, which is the planner's input."""
-        return await _document(self._view.annotated(self._view.snapshot()), lambda snapshot: snapshot.to_dict())
+        return await _encode_document(self._view.annotated(self._view.snapshot()), lambda snapshot: snapshot.to_dict())
 
     async def Plan(self, request: mesh_pb2.JobSpec, context: CallContext) -> mesh_pb2.Document:
         """Compute a plan without deploying it."""
         return await self.plan(request, self._caller(context.invocation_metadata()))
 
     async def plan(self, request: mesh_pb2.JobSpec, caller: Caller) -> mesh_pb2.Document:
-        """`Plan` for a caller who was admitted to it, over gRPC or HTTP."""
+        """Return the plan that a submission would get, as JSON. Raises PlanError if the model does not fit."""
         user = user_of(caller, self._view.site)
         await self._resolve_names(request, user)
         await self._check_names(_models(request), user, fetches=caller.role != "observe")
         with self.suggesting(request.model):
             plan = await self._registry.plan(request.model, request.strategy, _constraints(request), user)
-        return await _document(plan.to_dict())
+        return await _encode_document(plan.to_dict())
 
     async def Models(self, request: mesh_pb2.ModelsRequest, context: CallContext) -> mesh_pb2.Document:
         """List the models that the sites hold, and the aliases that this site's operator defined."""
         if self._directory is None:
-            return await _document({})
+            return await _encode_document({})
         on_request = await self._directory.on_request(self._user(context))
-        return await _document(await self._directory.describe() | {"on_request": on_request})
+        return await _encode_document(await self._directory.describe() | {"on_request": on_request})
 
     async def Modelfile(self, request: mesh_pb2.ModelRef, context: CallContext) -> mesh_pb2.Document:
         """Return the Modelfile of a model's name, or an empty text."""
@@ -148,16 +168,17 @@ class MeshServicer:
         return mesh_pb2.Document(json=await self._modelfile(request.model, self._user(context)))
 
     async def _modelfile(self, model: str, user: User) -> str:
-        found = None if self._directory is None else await self._directory.modelfiles.of(model, user)
-        return "" if found is None else found.written()
+        """Return the Modelfile of a model's name or of a job's id, as JSON; an empty string if there is none."""
+        modelfile = None if self._directory is None else await self._directory.modelfiles.of(model, user)
+        return "" if modelfile is None else modelfile.written()
 
     async def Remove(self, request: mesh_pb2.ModelRef, context: CallContext) -> mesh_pb2.Document:
         """Delete this site's copy of a model, or its prefix cache on disk."""
         if self._directory is None:
             raise RequestError("this peer keeps no models")
         if request.prefix_cache:
-            return await _document(await self._directory.clear_prefix_cache())
-        return await _document(await self._directory.remove(request.model, self._user(context)))
+            return await _encode_document(await self._directory.clear_prefix_cache())
+        return await _encode_document(await self._directory.remove(request.model, self._user(context)))
 
     async def Submit(self, request: mesh_pb2.JobSpec, context: CallContext) -> mesh_pb2.JobStatus:
         """Submit a job, which this peer owns, and return when it has a plan; or share a running one."""
@@ -166,27 +187,60 @@ class MeshServicer:
     async def submit(
         self, request: mesh_pb2.JobSpec, caller: Caller, *, is_requested: bool = False
     ) -> mesh_pb2.JobStatus:
-        """`Submit` for a caller who was admitted to it, over gRPC or HTTP. See `RingState.is_requested`."""
-        if (known := await self._jobs.submitted(request.request)) is not None:
-            return known
+        """Start a job for a submission, or add it to an equal job, and return the job's status.
+
+        It returns once the job has a plan, or has begun a long wait for a download or for sleeping sites. A retry with
+        the same idempotency key (`request.request`) gets the same job, through whichever peer it comes.
+
+        Args:
+            request: The submission. The names in it are resolved in place.
+            caller: Who submits it.
+            is_requested: Whether an HTTP request for the model has caused it. Such a job fails rather than cut off the
+                answers of another model.
+
+        Raises:
+            ModelError: The model cannot be found or read.
+            PlanError: The model does not fit the mesh.
+            MeshError: The registry refuses the job. `Registry.submit` lists the reasons.
+        """
+        if (earlier := await self._jobs.submitted(request.request)) is not None:
+            return earlier
         if request.failed_over:
             self._check_may_own(request)
         user = user_of(caller, self._view.site)
         await self._resolve_names(request, user)
         await self._check_names(_models(request), user)
         modelfile = await self._modelfile(request.model, user)
-        submission = user, request.model, request.strategy, _constraints(request)
-        more: Any = {"others": request.users, "name": request.name, "index": request.index}
+        constraints = _constraints(request)
 
         async def has_same_modelfile(job_id: str) -> bool:
             """Whether a job may get the submission's name. All names of a job have the Modelfile of its model."""
             return await self._modelfile(job_id, user) == modelfile
 
         if request.alone:
-            job, shared = self._registry.submit(*submission, alone=True, **more), False
+            job = self._registry.submit(
+                user,
+                request.model,
+                request.strategy,
+                constraints,
+                others=request.users,
+                name=request.name,
+                index=request.index,
+                alone=True,
+            )
+            is_shared = False
         else:
-            job, shared = await self._registry.share(*submission, takes_name=has_same_modelfile, **more)
-        if is_requested and not shared:
+            job, is_shared = await self._registry.share(
+                user,
+                request.model,
+                request.strategy,
+                constraints,
+                others=request.users,
+                name=request.name,
+                index=request.index,
+                takes_name=has_same_modelfile,
+            )
+        if is_requested and not is_shared:
             self._registry.set_requested(job)
         if request.foreground:
             job.rights.foreground[user.name] += 1
@@ -194,31 +248,36 @@ class MeshServicer:
         with self.suggesting(request.model):
             await self._registry.wait_planned(user, job)
         status = self._jobs.for_client(job.status())
-        status.shared, status.modelfile_json = shared, modelfile
+        status.shared = is_shared
+        status.modelfile_json = modelfile
         status.peers[:] = self._view.others()
         return status
 
     def _check_may_own(self, request: mesh_pb2.JobSpec) -> None:
-        """Raise PeerUnreachable, so that the client tries the next peer, if this site must not see the prompts."""
-        with suppress(ConstraintError):  # the registry refuses those
-            asked, site = Constraints.parse(_constraints(request)), self._view.site
-            if is_confined(asked) and site not in placement(self._view.recent(), asked).text:
+        """Refuse a submission that came here after its own peer was lost, if this site must not see its prompts.
+
+        An owner sees all prompts. The error is PeerUnreachable, so that the client tries the next peer.
+        """
+        with suppress(ConstraintError):  # the registry reports malformed constraints
+            constraints = Constraints.parse(_constraints(request))
+            site = self._view.site
+            if is_confined(constraints) and site not in placement(self._view.recent(), constraints).text:
                 raise PeerUnreachable(
                     f"your peer was lost, and the constraints keep prompts from {site}: connect again"
                 )
 
     async def Train(self, request: mesh_pb2.TrainSpec, context: CallContext) -> mesh_pb2.JobStatus:
         """Submit a training job, of which this peer becomes the owner."""
-        if (known := await self._jobs.submitted(request.request)) is not None:
-            return known
+        if (earlier := await self._jobs.submitted(request.request)) is not None:
+            return earlier
         user = self._user(context)
         if self._read_training is None:
             raise RequestError("this peer runs no training")
 
         resolve = partial(self.located, user=user)
-        asked = _object(request.asked_json, "what is asked")
+        asked = _parse_object(request.asked_json, "what is asked")
         title, work = await self._read_training(request.program, asked, user, list(self._view.labels()), resolve)
-        constraints = _object(request.constraints_json, "constraints")
+        constraints = _parse_object(request.constraints_json, "constraints")
         job = self._registry.begin(user, TRAINING, model=title, constraints=constraints, work=work, name=request.name)
         self._registry.remember_call(request.request, job)
         status = job.status()
@@ -231,16 +290,17 @@ class MeshServicer:
         if self._published is None:
             raise RequestError("this peer keeps no models")
         self._published.check(request.name, user.name, administrator=user.administrator)
-        found = await self._jobs.publish(request, *self._authenticated(context))
-        made = json.loads(found.json)
-        if made["site"] != self._view.site:
-            root = bytes.fromhex(made["root"])
+        reply = await self._jobs.publish(request, *self._authenticated(context))
+        model = json.loads(reply.json)
+        if model["site"] != self._view.site:
+            root = bytes.fromhex(model["root"])
             await trio.to_thread.run_sync(self._published.note, request.name, user.name, root)
             with suppress(KeyError, MeshError):  # there is no adapter, or its name is not free here
-                name, root = request.name + PUBLISHED_SUFFIX, bytes.fromhex(made["adapter_root"])
+                name = request.name + PUBLISHED_SUFFIX
+                root = bytes.fromhex(model["adapter_root"])
                 self._published.check(name, user.name, administrator=user.administrator)
                 await trio.to_thread.run_sync(self._published.note, name, user.name, root)
-        return found
+        return reply
 
     async def Watch(self, request: mesh_pb2.JobRef, context: CallContext) -> None:
         """Stream a job's status after every change."""
@@ -256,22 +316,24 @@ class MeshServicer:
 
     async def Jobs(self, request: mesh_pb2.JobsRequest, context: CallContext) -> mesh_pb2.JobsReply:
         """List the jobs: this peer's own in full detail, and those of other peers as gossip describes them."""
-        named = None
+        name_route = None
         if request.name:
-            named = mesh_pb2.NameRoute()
+            name_route = mesh_pb2.NameRoute()
             with suppress(MeshError):  # the client may still mean a training, or a job that has ended
                 route = await self.route(request.name, self._caller(context.invocation_metadata()))
-                named = mesh_pb2.NameRoute(name=route.name, jobs=[job.job for job in preferred(route)], tie=tie(route))
-        return mesh_pb2.JobsReply(jobs=self.statuses(), peers=self._view.others(), route=named)
+                name_route = mesh_pb2.NameRoute(
+                    name=route.name, jobs=[job.job for job in preferred(route)], tie=tie(route)
+                )
+        return mesh_pb2.JobsReply(jobs=self.statuses(), peers=self._view.others(), route=name_route)
 
     async def route(self, name: str, caller: Caller) -> Route:
-        """Where a caller's request for a name goes, over gRPC or HTTP. Raises as `ModelIndex.route`."""
+        """Decide where the caller's requests for a model's name go. Raises the errors of `ModelIndex.route`."""
         if self._directory is None:
             return ModelIndex(jobs=list(self._jobs.known(caller))).route(parse(name))
         return await self._directory.route(name, user_of(caller, self._view.site), lambda: self._jobs.known(caller))
 
     def statuses(self) -> list[mesh_pb2.JobStatus]:
-        """The statuses that `Jobs` lists."""
+        """Return the status of every known job, beginning with those that this peer owns."""
         for_client = self._jobs.for_client
         own = [for_client(coordinator.job.status()) for coordinator in self._registry]
         others = self._elsewhere().items()
@@ -282,7 +344,10 @@ class MeshServicer:
         return await self.cancel(request, *self._authenticated(context))
 
     async def cancel(self, request: mesh_pb2.JobRef, caller: Caller, credential: str) -> mesh_pb2.JobStatus:
-        """`Cancel` for a caller who was admitted to it, over gRPC or HTTP."""
+        """End a job at its owner, wait for that, and return the job's status.
+
+        With `request.unless_shared`, only the caller's own submission is withdrawn: see `Registry.take_back`.
+        """
 
         async def call(owner: Connection | None) -> mesh_pb2.JobStatus:
             if owner is not None:
@@ -332,7 +397,7 @@ class MeshServicer:
         return mesh_pb2.Document(json=json.dumps(await self.drain(request)))
 
     async def drain(self, request: mesh_pb2.DrainRequest) -> dict[str, Any]:
-        """`Drain` for a caller who was admitted to it, over gRPC or HTTP."""
+        """Drain or pause this site, or end that, and return the site's name and its new setting."""
         if request.pause:
             await self._pause(request.drained)
         else:
@@ -343,11 +408,11 @@ class MeshServicer:
         """Stream this peer's recent log messages, and with `follow` every new one. A `level` sets the log level."""
         if request.level:
             set_level(request.level)
-        await _send_all(_written(self._logs(request.last, follow=request.follow)), context)
+        await _send_all(_as_documents(self._logs(request.last, follow=request.follow)), context)
 
     async def Events(self, request: mesh_pb2.LogsRequest, context: CallContext) -> None:
         """Stream the mesh's recent events as this peer saw them, and with `follow` every new one."""
-        await _send_all(_written(self._events(request.last, follow=request.follow)), context)
+        await _send_all(_as_documents(self._events(request.last, follow=request.follow)), context)
 
     async def Generate(self, request: mesh_pb2.GenerateRequest, context: CallContext) -> None:
         """Serve one request. It ends when the call ends; `mesh.daemon.owner.requests.streams` has the exceptions."""
@@ -367,36 +432,36 @@ class MeshServicer:
 
     @contextmanager
     def suggesting(self, model: str) -> Iterator[None]:
-        """Add the ways out to the error of a resolved model that cannot run."""
+        """Add advice to a ModelError or PlanError that the block raises, such as a smaller file of `model`."""
         try:
             yield
         except (ModelError, PlanError) as error:
             if repository := refused_repository(error, model):
-                self._refused.add(repository)
+                self._refused_repositories.add(repository)
             snapshot = self._view.snapshot()
             room_bytes = usable_bytes(snapshot) + idle_bytes(self._view.running())
             room_bytes += asleep_bytes(self._view.sleepers.known())
-            raise with_suggestion(with_site(error, snapshot), model, room_bytes, self._refused) from None
-        self._refused.discard(repository_of(model))
+            raise with_suggestion(with_site(error, snapshot), model, room_bytes, self._refused_repositories) from None
+        self._refused_repositories.discard(repository_of(model))
 
     async def _resolve_names(self, request: mesh_pb2.JobSpec, user: User) -> None:
         """Resolve the names of a submission's model, draft model and adapters, in place. Raises ModelError."""
-        request.model = await self._resolved(request.model, user)
-        named: dict[str, Any] = {}
+        request.model = await self._resolve(request.model, user)
+        resolved: dict[str, Any] = {}
         for draft in _drafts(request):
-            named["draft"] = await self._resolved(draft, user)
+            resolved["draft"] = await self._resolve(draft, user)
         if adapters := _adapters(request):
-            named["adapters"] = [await self._resolved(each, user) for each in adapters]
-        if named:
-            request.constraints_json = json.dumps({**_constraints(request), **named})
+            resolved["adapters"] = [await self._resolve(adapter, user) for adapter in adapters]
+        if resolved:
+            request.constraints_json = json.dumps({**_constraints(request), **resolved})
 
     async def located(self, model: str, user: User) -> str:
         """Resolve a name, and make sure that the user may load the model. Raises ModelError and NotAllowed."""
-        resolved = await self._resolved(model, user)
+        resolved = await self._resolve(model, user)
         await self._check_names([resolved], user)
         return resolved
 
-    async def _resolved(self, model: str, user: User) -> str:
+    async def _resolve(self, model: str, user: User) -> str:
         return model if self._directory is None else await self._directory.resolve(model, user)
 
     async def _check_names(self, models: Iterable[str], user: User, *, fetches: bool = True) -> None:
@@ -410,44 +475,48 @@ class MeshServicer:
                 await self._directory.find_root(model)
 
     def _authenticated(self, context: CallContext) -> tuple[Caller, str]:
-        """The caller, and the credential in the call's metadata."""
+        """Return the caller and its credential, which a forwarded call has to carry on to the job's owner."""
         metadata = context.invocation_metadata()
-        return self._caller(metadata), next((value for key, value in metadata or () if key == AUTHORIZATION), "")
+        credential = next((value for key, value in metadata or () if key == AUTHORIZATION), "")
+        return self._caller(metadata), credential
 
     def _user(self, context: CallContext) -> User:
         return user_of(self._caller(context.invocation_metadata()), self._view.site)
 
 
-async def _document(
-    found: T, write: Callable[[T], dict[str, Any]] = lambda found: cast("dict[str, Any]", found)
+async def _encode_document(
+    value: T, to_dict: Callable[[T], dict[str, Any]] = lambda value: cast("dict[str, Any]", value)
 ) -> mesh_pb2.Document:
     """Encode a document as JSON in a thread, because a large mesh's documents are long."""
-    return await trio.to_thread.run_sync(lambda: mesh_pb2.Document(json=json.dumps(write(found))))
+    return await trio.to_thread.run_sync(lambda: mesh_pb2.Document(json=json.dumps(to_dict(value))))
 
 
-async def _written(messages: AsyncGenerator[dict[str, Any], None]) -> AsyncGenerator[mesh_pb2.Document, None]:
+async def _as_documents(messages: AsyncGenerator[dict[str, Any], None]) -> AsyncGenerator[mesh_pb2.Document, None]:
     async with aclosing(messages):
         async for message in messages:
             yield mesh_pb2.Document(json=json.dumps(message))
 
 
 async def _send_all(replies: AsyncGenerator[Any, None], context: CallContext) -> None:
+    """Stream the replies to the client, and close their generator however the call ends."""
     async with aclosing(replies):
         async for reply in replies:
             await context.send(reply)
 
 
 def _models(request: mesh_pb2.JobSpec) -> list[str]:
-    """The models that a submission names: the main model, its draft model and its adapters."""
+    """Return all models that a submission names: the main model, its draft model and its adapters."""
     return [request.model, *_drafts(request), *_adapters(request)]
 
 
 def _drafts(request: mesh_pb2.JobSpec) -> list[str]:
+    """Return a list with the draft model that a submission names, or an empty list."""
     draft = _constraints(request).get("draft")
     return [draft] if isinstance(draft, str) and draft not in ("auto", "off") else []
 
 
 def _adapters(request: mesh_pb2.JobSpec) -> tuple[str, ...]:
+    """Return the names of a submission's adapters. Raises RequestError if they are malformed or too many."""
     try:
         names = Constraints.parse({"adapters": _constraints(request).get("adapters")}).adapters
     except ConstraintError as error:
@@ -458,11 +527,11 @@ def _adapters(request: mesh_pb2.JobSpec) -> tuple[str, ...]:
 
 
 def _constraints(request: mesh_pb2.JobSpec) -> dict[str, Any]:
-    """The constraints of a submission. Raises RequestError if they are not a JSON object or too long."""
-    return _object(request.constraints_json, "constraints")
+    """Parse the constraints of a submission. Raises RequestError if they are too long or not a JSON object."""
+    return _parse_object(request.constraints_json, "constraints")
 
 
-def _object(text: str, what: str) -> dict[str, Any]:
+def _parse_object(text: str, what: str) -> dict[str, Any]:
     """Parse a user's JSON object. Raises RequestError if the text is too long or not an object."""
     if len(text) > MAX_CONSTRAINTS_CHARACTERS:
         raise RequestError(f"{what} have at most {MAX_CONSTRAINTS_CHARACTERS} characters of JSON")

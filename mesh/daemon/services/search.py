@@ -1,4 +1,8 @@
-"""Waiting for the next owner of a job whose present one is lost."""
+"""Decides how long a call waits for a job's next owner, after the present one was lost.
+
+`any_job` makes one `OwnerSearch` for each call, and consults it after every attempt that fails. The call is retried as
+long as somebody may still answer: a successor of the owner, or the owner itself if it was only slow.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,8 @@ SUSPECTED_S = 60.0
 RESTARTED_S = 5.0
 #: The first and the longest back-off before the last owner is retried, as it may only have been slow. A change of owner
 #: ends the wait at once.
-RETRY_S, MAX_RETRY_S = 0.1, 1.0
+RETRY_S = 0.1
+MAX_RETRY_S = 1.0
 
 #: The errors that a call raises if a job's owner is lost, or has just changed.
 LOST = (ConnectionLost, JobMoved, JobNotFound)
@@ -46,33 +51,38 @@ class OwnerSearch:
         changed: Callable[[], trio.Event],
         appointed: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._successors = successors
+        self._has_successors = successors
         self._appointed = appointed
         self._is_there = is_there
         self._changed = changed
-        self._next = changed()
-        self._lost: MeshError | None = None
-        self._lost_s = self._until = math.inf
+        #: This event is taken before each attempt, so that a change during the attempt is not missed.
+        self._owner_changed = changed()
+        #: The first error since the owner last answered. The caller gets it if the search fails.
+        self._first_error: MeshError | None = None
+        self._first_error_at = math.inf
+        self._deadline = math.inf
         self._backoff = Backoff(RETRY_S, MAX_RETRY_S)
 
-    def over(self) -> None:
+    def note_answer(self) -> None:
         """Reset the back-off and the deadline, because the job's owner has answered."""
-        self._lost = None
+        self._first_error = None
         self._backoff.reset()
 
-    async def go_on(self, error: MeshError) -> None:
+    async def wait_to_retry(self, error: MeshError) -> None:
         """Wait before retrying after an error in `LOST`. Raises the first such error if no owner takes over in time."""
         if isinstance(error, NotForwarded):
             raise error
-        if self._lost is None:
+        if self._first_error is None:
             wait_s = RESTARTED_S if isinstance(error, JobNotFound) else SUCCESSION_S
-            self._lost, self._lost_s, self._until = error, trio.current_time(), trio.current_time() + wait_s
-        self._successors = self._successors or self._appointed()
+            self._first_error = error
+            self._first_error_at = trio.current_time()
+            self._deadline = trio.current_time() + wait_s
+        self._has_successors = self._has_successors or self._appointed()
         was_slow = isinstance(error, ConnectionLost) and self._is_there()
-        if was_slow and self._successors:
-            self._until = min(trio.current_time(), self._lost_s + SUSPECTED_S) + SUCCESSION_S
-        if not (self._successors or was_slow) or trio.current_time() > self._until:
-            raise self._lost
+        if was_slow and self._has_successors:
+            self._deadline = min(trio.current_time(), self._first_error_at + SUSPECTED_S) + SUCCESSION_S
+        if not (self._has_successors or was_slow) or trio.current_time() > self._deadline:
+            raise self._first_error
         with trio.move_on_after(self._backoff.next_s()):
-            await self._next.wait()
-        self._next = self._changed()
+            await self._owner_changed.wait()
+        self._owner_changed = self._changed()

@@ -1,8 +1,17 @@
-"""Deploys a plan: loads the weights, then opens the channels and resumes the waiting requests.
+"""Turns a plan into a running ring, by calling the peers of the plan's sites.
 
-The owner subscribes to the peers' events at the same time, because the subscription keeps the workers alive. When every
-shard has its weights, all channels open at once, because each end waits for the other. That takes two calls to each
-peer, or one if the workers have already reported their state (`mesh.daemon.owner.deployment.holdings`).
+`rings.runner` calls `deploy` once in each epoch. It makes two calls for every shard, to all shards at once:
+
+1. *Prepare* gives the shard's peer an `Assignment`. The peer starts a worker, which loads its weights. The reply has
+   the worker's *holdings*: its addresses, its open channels, and the requests in its KV cache.
+2. *Connect* tells the worker its neighbours, and from which position to resume each request. It comes after all shards
+   have loaded, because each end of a channel waits for the other.
+
+A *fast failover* skips Prepare, since the workers have reported their holdings in advance (`holdings`).
+
+`mesh.daemon.host.service` receives these calls. Meanwhile `live_epoch`, the module to read next, subscribes to the same
+peers' events. That subscription keeps the workers alive, so they end by themselves if the owner vanishes. `release`
+ends them sooner.
 """
 
 from __future__ import annotations
@@ -10,7 +19,7 @@ from __future__ import annotations
 import math
 import secrets
 import zlib
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from types import MappingProxyType
@@ -61,7 +70,7 @@ class EpochSpec:
     holdings: Mapping[str, LoadedShard] | None = None
     #: Whether channels that are still open are used again.
     reuse_channels: bool = False
-    #: The counter of the epoch before, if that had the same workers and failed to begin: see `resume`.
+    #: The number of the previous epoch, if that had the same workers and failed to begin; otherwise 0. See `resume`.
     refused_counter: int = 0
     #: A worker (`site/device`) that is ended and started anew, even if the plan keeps it.
     restart_worker: str = ""
@@ -75,20 +84,24 @@ class OpenChannels:
     """
 
     def __init__(self, reported: Mapping[str, Iterable[bytes]] = MappingProxyType({})) -> None:
-        """`reported` are the names of each worker's open channels."""
+        """Take the names of the open channels that each worker has reported, by `site/device`."""
         self._names = {
             key: {name for name in names if not name.startswith(_RELAYED)} for key, names in reported.items()
         }
 
     def take(self, channel: ShardChannel, mark: bytes = b"") -> bytes:
-        """Claim an open channel between the two workers of `channel`, and return its name; empty if there is none."""
-        one, other = (self._names.get(end.key, set()) for end in (channel.connector, channel.acceptor))
-        names = {name for name in one & other if b"".join(name.partition(_LINKED)[1:]) == mark}
+        """Claim an open channel between the two workers of `channel`, and return its name; empty if there is none.
+
+        The name must end in `mark`, which stands for the wanted link and transport (`_link_mark`).
+        """
+        at_connector = self._names.get(channel.connector.key, set())
+        at_acceptor = self._names.get(channel.acceptor.key, set())
+        names = {name for name in at_connector & at_acceptor if b"".join(name.partition(_LINKED)[1:]) == mark}
         if channel.connector_role == "shard" or not names:
             return b""
         name = min(names)
-        one.remove(name)
-        other.remove(name)
+        at_connector.remove(name)
+        at_acceptor.remove(name)
         return name
 
 
@@ -114,127 +127,195 @@ class WorkerLocation(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class ShardChannel:
-    """A channel between two workers: `connector` opens it and `acceptor` listens.
-
-    The roles say how each end sees the other.
-    """
+    """A channel between two workers: `connector` opens it and `acceptor` listens, unless the route is reversed."""
 
     connector: WorkerLocation
     acceptor: WorkerLocation
+    #: What the other end is to the connector, and to the acceptor: for example "next", "previous" or "shard".
     connector_role: str
     acceptor_role: str
+    #: Within a stage: the rank of the other end, as the connector is told it, and as the acceptor is.
     connector_rank: int = 0
     acceptor_rank: int = 0
 
 
 def shard_channels(plan: Plan) -> tuple[ShardChannel, ...]:
-    """Every channel of a plan: between rank 0 of consecutive stages, and between all shards within each stage."""
-    found = []
+    """List a plan's channels: from each stage's rank 0 to that of the next, and between all shards of a stage."""
+    channels = []
     stages = plan.stages
     if len(stages) > 1:
         for stage, following in zip(stages, (*stages[1:], stages[0]), strict=True):
-            found.append(ShardChannel(stage.rank0, following.rank0, "next", "previous"))
+            channels.append(ShardChannel(stage.rank0, following.rank0, connector_role="next", acceptor_role="previous"))
     for stage in stages:
-        for i, lower in enumerate(stage.shards):
-            for j, higher in enumerate(stage.shards[i + 1 :], start=i + 1):
-                found.append(ShardChannel(lower, higher, "shard", "shard", connector_rank=j, acceptor_rank=i))
-    return tuple(found)
+        for lower_rank, lower in enumerate(stage.shards):
+            for higher_rank, higher in enumerate(stage.shards[lower_rank + 1 :], start=lower_rank + 1):
+                channel = ShardChannel(
+                    connector=lower,
+                    acceptor=higher,
+                    connector_role="shard",
+                    acceptor_role="shard",
+                    connector_rank=higher_rank,
+                    acceptor_rank=lower_rank,
+                )
+                channels.append(channel)
+    return tuple(channels)
 
 
 async def deploy(
     live: LiveEpoch, spec: EpochSpec, routes: Routes, *, draft: Assignment | None, downloaded: LoadProgress | None
 ) -> Deployment:
-    """Start every shard of an epoch's plan, open the channels over `routes`, and resume the live requests.
+    """Start every shard of an epoch's plan, open the channels between them, and resume the live requests.
 
-    `draft` is the draft model beside the first stage. `downloaded` is the progress of a download that came before,
-    which loading continues. Raises ShardFailed for the first shard that cannot be brought up.
+    Args:
+        live: The epoch, with its ring and its plan. Its `listen` must have been started.
+        spec: What the epoch reuses from the previous one.
+        routes: Finds the network path for each channel.
+        draft: The assignment of the draft model that runs beside the first stage, if there is one.
+        downloaded: The progress of a download that came before, which the loading continues.
+
+    Raises:
+        ShardFailed: A shard could not load or connect. The calls to the other shards are then cancelled.
     """
-    ring, plan, view = live.ring, live.plan, live.view
-    parts = _ring_assignments(live, spec, draft)
-    shards = {shard.key: shard for stage in plan.stages for shard in stage.shards}
-    loaded = dict(spec.holdings or {})
-    progress = downloaded or LoadProgress(ring.owner, weight_sizes(plan), trio.current_time)
+    assigned = _ring_assignments(live, spec, draft)
+    if spec.holdings:
+        loaded = spec.holdings
+    else:
+        loaded = await _prepare_shards(live, assigned, downloaded)
+        await live.listening.wait()
+    live.ring.recovery_log.step("loaded", trio.current_time())
+    deployment = await _connect_shards(live, spec, routes, assigned=assigned, loaded=loaded)
+    live.ring.recovery_log.step("connected", trio.current_time())
+    return deployment
+
+
+async def _prepare_shards(
+    live: LiveEpoch, assigned: Mapping[str, Assignment], downloaded: LoadProgress | None
+) -> dict[str, LoadedShard]:
+    """Have every worker load its shard, and show the progress in the ring's status. Returns each worker's holdings."""
+    ring = live.ring
+    shards = _shards_by_worker(live.plan)
+    progress = downloaded or LoadProgress(ring.owner, weight_sizes(live.plan), trio.current_time)
+    loaded: dict[str, LoadedShard] = {}
 
     def publish() -> None:
         ring.set_progress(progress.snapshot())
         ring.set_waiting(progress.waiting_for)
 
-    def report(key: str, done: int, total: int, step: LoadStep = LoadStep.LOADING) -> None:
-        progress.report(key, done, total, step)
+    def report(worker: str, done: int, total: int, step: LoadStep = LoadStep.LOADING) -> None:
+        progress.report(worker, done, total, step)
         publish()
 
-    async def prepare(key: str) -> None:
+    async def prepare(worker: str) -> None:
+        shard = shards[worker]
         request = peer_pb2.PrepareRequest(
-            job=ring.id, epoch=wire_epoch(live.epoch), device=shards[key].device, assignment=pack(parts[key])
+            job=ring.id, epoch=wire_epoch(live.epoch), device=shard.device, assignment=pack(assigned[worker])
         )
-        loaded[key] = await load_shard(view, shards[key].site, request, parts[key], partial(report, key))
-        progress.finish(key)
+        loaded[worker] = await load_shard(live.view, shard.site, request, assigned[worker], partial(report, worker))
+        progress.finish(worker)
         publish()
 
-    async def connect(key: str) -> None:
+    try:
+        # `load_shard` has a deadline of its own, which every report of progress renews.
+        await on_all(shards, prepare, deadline_s=math.inf, doing="loading its weights")
+    finally:
+        if ring.waiting:
+            ring.set_waiting("")
+    return loaded
+
+
+async def _connect_shards(
+    live: LiveEpoch,
+    spec: EpochSpec,
+    routes: Routes,
+    *,
+    assigned: Mapping[str, Assignment],
+    loaded: Mapping[str, LoadedShard],
+) -> Deployment:
+    """Have the loaded workers open their channels. The call to the first worker also starts the live requests."""
+    ring = live.ring
+    plan = live.plan
+    shards = _shards_by_worker(plan)
+    addresses = {worker: holdings.addresses for worker, holdings in loaded.items()}
+    reusable = {worker: holdings.channels for worker, holdings in loaded.items()} if spec.reuse_channels else {}
+    neighbours = await neighbours_of(
+        shard_channels(plan),
+        job=ring.id,
+        epoch=live.epoch,
+        addresses=addresses,
+        routes=routes,
+        still_open=OpenChannels(reusable),
+    )
+
+    texts = live.serving.texts()
+    cached = {worker: holdings.held for worker, holdings in loaded.items()}
+    resumed = resume(plan, cached, texts, spec.refused_counter)
+    needed_positions = [len(text) * len(plan.stages) for text in texts.values()]
+    cached_positions = sum(sum(request.starts) for request in resumed)
+    ring.recovery_log.replays(needed_positions, cached_positions)
+    starts = live.begin_requests()
+
+    async def connect(worker: str) -> None:
         request = peer_pb2.ConnectRequest(
             job=ring.id,
             epoch=wire_epoch(live.epoch),
-            device=shards[key].device,
-            neighbours=neighbours[key],
+            device=shards[worker].device,
+            neighbours=neighbours[worker],
             resumed=resumed,
-            requests=starts if key == plan.stages[0].rank0.key else (),
-            shard=pack(parts[key]) if spec.holdings else b"",
+            requests=starts if worker == plan.stages[0].rank0.key else (),
+            shard=pack(assigned[worker]) if spec.holdings else b"",  # a fast failover has sent no Prepare
         )
-        await view.peer(shards[key].site).connect(request)
+        await live.view.peer(shards[worker].site).connect(request)
 
-    if not spec.holdings:
-        try:
-            await on_all(shards, prepare, math.inf, "loading its weights")  # progress renews each shard's deadline
-        finally:
-            if ring.waiting:
-                ring.set_waiting("")
-        await live.listening.wait()
-    ring.recovery_log.step("loaded", trio.current_time())
-    addresses = {key: each.addresses for key, each in loaded.items()}
-    still_open = OpenChannels({key: each.channels for key, each in loaded.items()} if spec.reuse_channels else {})
-    neighbours = await neighbours_of(
-        shard_channels(plan), ring.id, live.epoch, addresses, routes, still_open=still_open
-    )
-    texts = live.serving.texts()
-    resumed = resume(plan, {key: each.held for key, each in loaded.items()}, texts, spec.refused_counter)
-    positions = [len(text) * len(plan.stages) for text in texts.values()]
-    ring.recovery_log.replays(positions, sum(sum(each.starts) for each in resumed))
-    starts = live.begin_requests()
-    connect_s = CONNECT_DEADLINE_S if spec.move is None else MOVE_DEADLINE_S
-    await on_all(shards, connect, connect_s, "connecting to its neighbours")
-    ring.recovery_log.step("connected", trio.current_time())
+    deadline_s = CONNECT_DEADLINE_S if spec.move is None else MOVE_DEADLINE_S
+    await on_all(shards, connect, deadline_s=deadline_s, doing="connecting to its neighbours")
     return Deployment(addresses, resumed)
+
+
+def _shards_by_worker(plan: Plan) -> dict[str, Shard]:
+    return {shard.key: shard for stage in plan.stages for shard in stage.shards}
 
 
 def _ring_assignments(live: LiveEpoch, spec: EpochSpec, draft: Assignment | None) -> dict[str, Assignment]:
     """Build the `Assignment` (what to load and compute) of each shard in an epoch's ring, keyed by worker."""
-    ring, plan, view = live.ring, live.plan, live.view
-    constraints, protocol = ring.wanted, ring_protocol(view, plan)
-    parts = assignments(plan, job=ring.id, epoch=live.epoch, model=shown(ring.model), content=ring.content)
-    parts = {key: replace(part, tells_held=constraints.mirror, protocol=protocol) for key, part in parts.items()}
+    ring = live.ring
+    plan = live.plan
+    view = live.view
+    constraints = ring.wanted
+    protocol = ring_protocol(view, plan)
+    assigned = assignments(plan, job=ring.id, epoch=live.epoch, model=shown(ring.model), content=ring.content)
+    assigned = {
+        worker: replace(assignment, tells_held=constraints.mirror, protocol=protocol)
+        for worker, assignment in assigned.items()
+    }
     on_disk = disk_sites(plan.sites, constraints, ring.owner)
     for shard in plan.shards:
-        parts[shard.key] = parts[shard.key].changed(disk_tier=shard.site in on_disk)
+        assigned[shard.key] = assigned[shard.key].changed(disk_tier=shard.site in on_disk)
+
+    # Each stage is told the bandwidth and the delay of its link to the next one.
     snapshot = view.recent() if spec.holdings else view.snapshot()
     slowest_bytes_per_s = _LOCAL_BYTES_PER_S
     for stage, following in zip(plan.stages, (*plan.stages[1:], plan.stages[0]), strict=True):
-        key = stage.rank0.key
+        worker = stage.rank0.key
         bytes_per_s, onward_s = carries(snapshot, stage.rank0.site, following.rank0.site)
         slowest_bytes_per_s = min(slowest_bytes_per_s, bytes_per_s or _LOCAL_BYTES_PER_S)
         if following is plan.stages[0]:
-            bytes_per_s = 0.0  # the last one sends only tokens
-        parts[key] = parts[key].changed(onward_bytes_per_s=bytes_per_s, onward_s=onward_s)
+            bytes_per_s = 0.0  # the last stage sends only tokens
+        assigned[worker] = assigned[worker].changed(onward_bytes_per_s=bytes_per_s, onward_s=onward_s)
+
+    # The first stage schedules the ring's work, so it is also told two figures of the slowest link: the bytes that
+    # it carries while the ring computes one token of a prompt, and its time for one token's hidden state.
     first = plan.stages[0].rank0.key
     row_bytes = slowest_bytes_per_s * plan.predicted.first_token_ms / 1000 / PREFILL_CHUNK
-    parts[first] = parts[first].changed(fetch_bytes_per_row=row_bytes, draft=draft, drafts=constraints.draft != "off")
-    rows_s = (
-        coded_bytes(plan.model, a.link.code) / a.link.onward_bytes_per_s
-        for a in parts.values()
-        if a.link.onward_bytes_per_s
+    assigned[first] = assigned[first].changed(
+        fetch_bytes_per_row=row_bytes, draft=draft, drafts=constraints.draft != "off"
     )
-    parts[first] = parts[first].changed(link_row_s=max(rows_s, default=0.0))
-    return parts
+    row_times_s = (
+        coded_bytes(plan.model, assignment.link.code) / assignment.link.onward_bytes_per_s
+        for assignment in assigned.values()
+        if assignment.link.onward_bytes_per_s
+    )
+    assigned[first] = assigned[first].changed(link_row_s=max(row_times_s, default=0.0))
+    return assigned
 
 
 async def release(
@@ -251,10 +332,10 @@ async def release(
 
     Best effort: the workers' leases expire anyway. Sites that are `lost` or have no worker to end are not called.
     """
-    kept = {} if following is None else {each.key: each for each in _workers(following)}
+    kept = {} if following is None else {worker.key: worker for worker in _workers(following)}
     kept.pop(restart, None)
-    ended = {each.site for each in _workers(former) if each.key not in kept}
-    await _keep_only(view, kept.values(), ended - set(lost), job, epoch)
+    sites_to_call = {worker.site for worker in _workers(former) if worker.key not in kept}
+    await _keep_only(view, kept.values(), sites_to_call - set(lost), job, epoch)
 
 
 async def release_unused(view: ClusterView, plan: Plan, *, job: str, epoch: tuple[int, str]) -> None:
@@ -262,14 +343,16 @@ async def release_unused(view: ClusterView, plan: Plan, *, job: str, epoch: tupl
 
     Their leases do not expire, because the owner is subscribed to those sites.
     """
-    await _keep_only(view, _workers(plan), {each.site for each in _workers(plan)}, job, epoch)
+    await _keep_only(view, _workers(plan), {worker.site for worker in _workers(plan)}, job, epoch)
 
 
 async def _keep_only(
     view: ClusterView, kept: Collection[WorkerLocation], sites: Iterable[str], job: str, epoch: tuple[int, str]
 ) -> None:
-    async def one(site: str) -> None:
-        keep = [each.device for each in kept if each.site == site]
+    """Tell each of the `sites` to end all workers of the job except those in `kept`. Errors are ignored."""
+
+    async def release_at(site: str) -> None:
+        keep = [worker.device for worker in kept if worker.site == site]
         try:
             await view.peer(site).release(peer_pb2.ReleaseRequest(job=job, epoch=wire_epoch(epoch), keep=keep))
         except MeshError:
@@ -277,7 +360,7 @@ async def _keep_only(
 
     async with trio.open_nursery() as nursery:
         for site in sites:
-            nursery.start_soon(one, site)
+            nursery.start_soon(release_at, site)
 
 
 def _workers(plan: Plan) -> list[Shard | Standby]:
@@ -285,15 +368,19 @@ def _workers(plan: Plan) -> list[Shard | Standby]:
 
 
 async def on_all(
-    shards: Mapping[str, WorkerLocation], step: Callable[[str], object], deadline_s: float, doing: str
+    shards: Mapping[str, WorkerLocation], step: Callable[[str], Awaitable[object]], deadline_s: float, doing: str
 ) -> None:
-    """Run `step` for every shard at once; the first failure cancels the rest and is raised as ShardFailed."""
+    """Run `step(key)` for all shards at once, and give each of them `deadline_s`.
+
+    The first failure cancels the others, and is raised as ShardFailed. `doing` names the step in the message of a
+    timeout, as in "loading its weights".
+    """
     failures: list[ShardFailed] = []
 
-    async def one(key: str, scope: trio.CancelScope) -> None:
+    async def run_step(key: str, scope: trio.CancelScope) -> None:
         try:
             with trio.move_on_after(deadline_s) as deadline:
-                await step(key)  # type: ignore[misc]
+                await step(key)
             if deadline.cancelled_caught:
                 raise DeadlineExceeded(f"{key} spent more than {deadline_s:.0f} s {doing}")
         except MeshError as error:
@@ -302,13 +389,13 @@ async def on_all(
 
     async with trio.open_nursery() as nursery:
         for key in shards:
-            nursery.start_soon(one, key, nursery.cancel_scope)
+            nursery.start_soon(run_step, key, nursery.cancel_scope)
     if failures:
         raise failures[0]
 
 
 async def neighbours_of(
-    every: Sequence[ShardChannel],
+    channels: Sequence[ShardChannel],
     job: str,
     epoch: tuple[int, str],
     addresses: Mapping[str, Mapping[str, bytes]],
@@ -322,7 +409,7 @@ async def neighbours_of(
     cannot connect.
     """
     still_open = still_open or OpenChannels()
-    ends: dict[str, list[peer_pb2.Neighbour]] = {key: [] for key in addresses}
+    neighbours: dict[str, list[peer_pb2.Neighbour]] = {key: [] for key in addresses}
     try:
         await routes.look_ahead(
             (
@@ -331,11 +418,11 @@ async def neighbours_of(
                 addresses[channel.connector.key],
                 addresses[channel.acceptor.key],
             )
-            for channel in every
+            for channel in channels
         )
     except MeshError as error:
         raise ShardFailed("", error) from error
-    for index, channel in enumerate(every):
+    for index, channel in enumerate(channels):
         try:
             route = await routes.find(
                 channel.connector.site,
@@ -345,15 +432,15 @@ async def neighbours_of(
             )
         except MeshError as error:
             raise ShardFailed(channel.acceptor.site, error) from error
-        name = b"" if route.via else still_open.take(channel, _link_mark(route))
-        connector, acceptor = both_ends(channel, route, f"{job}/{epoch[0]}/{index}", name)
-        ends[channel.connector.key].append(connector)
-        ends[channel.acceptor.key].append(acceptor)
-    return ends
+        reused_name = b"" if route.via else still_open.take(channel, _link_mark(route))
+        connector, acceptor = both_ends(channel, route, name=f"{job}/{epoch[0]}/{index}", still_open=reused_name)
+        neighbours[channel.connector.key].append(connector)
+        neighbours[channel.acceptor.key].append(acceptor)
+    return neighbours
 
 
 def _link_mark(route: Route) -> bytes:
-    """The end of a channel's name, which tells its link and its transport. Empty for TCP on the usual link."""
+    """Return the suffix of a channel's name that stands for its link and transport; empty for TCP on the usual link."""
     traits = sorted({*route.interfaces, route.backend} - {"tcp"})
     return _LINKED + b"%x" % zlib.crc32(" ".join(traits).encode()) if traits else b""
 

@@ -1,9 +1,21 @@
-"""Supervises one epoch of a job, from its deployment to the outcome that ends it.
+"""Watches one epoch of a ring, from the start of its deployment to the outcome that ends it.
 
-Each epoch has its own queue of suspicions, so late errors of an older epoch do not affect it. A suspicion comes from a
-broken channel, a late token or report, or gossip. A peer is pinged before it is declared lost: if it answers, or its
-reports arrive, one failed, late or load-shed call does not count. A broken connection is enough only if standbys are
-ready for all of the peer's shards.
+A `LiveEpoch` subscribes to the events of every site in the plan. It passes the tokens among them to the ring's
+requests, and takes every event as a sign of life. A failure is handled in three steps:
+
+1. A `Symptom` appears. A failed worker, channel or connection becomes a *suspicion* at once. Weaker signs, such as a
+   late token, a silent site or gossip's verdict, become one only if the site also fails to answer a ping.
+   `failure_detector` and `deadlines` say what counts as late.
+2. The first suspicion ends the epoch. Each epoch has its own queue of them, so that late errors of an older epoch
+   cannot end a newer one.
+3. `wait_outcome` pings the sites in doubt, and returns a `RingLoss` that names those that are silent. `rings.runner`
+   then plans without them.
+
+For example, a worker at ams reports that its channel to fra has broken. If the peer at fra answers the ping, only a
+worker or the channel has failed, and the next plan may use fra again. If it does not, fra is lost.
+
+The ping is skipped if a site's connection has broken and standbys are ready for all its shards, because failing over is
+then as quick as asking.
 """
 
 from __future__ import annotations
@@ -77,40 +89,60 @@ class FailureSuspicion:
 
 
 class LiveEpoch:
-    """The supervisor of one epoch of `job` on `plan`: reads workers' events and detects failures. Call `listen`
-    first.
+    """The supervisor of one epoch: it reads the workers' events, and detects failures.
+
+    Start `listen`, and run the deployment through `unless_ended`. Then call `mark_ready` and `wait_outcome`.
     """
 
     def __init__(
         self, ring: RingState, plan: Plan, view: ClusterView, serving: RequestManager, delays_s: dict[str, float]
     ) -> None:
-        """`delays_s` has each site's recent heartbeat delay, for `FailureDetector`. All epochs of a job share it."""
+        """Begin to supervise the ring's present epoch.
+
+        Args:
+            ring: The ring's state, whose epoch has just been raised.
+            plan: The plan that this epoch deploys.
+            view: The way to call the plan's peers.
+            serving: The ring's requests, which get the tokens.
+            delays_s: How late each site's reports have been. It is updated in place, for the ring's later epochs.
+        """
         now = trio.current_time()
         self.epoch = ring.epoch
         self.plan = plan
+        #: When the ring began to serve; infinite until then.
         self.ready_at = math.inf
+        #: What the workers have reported of their channels and caches, for a fast failover.
         self.holdings = Holdings(plan)
         self.ring = ring
         self.view = view
         self.serving = serving
-        self._sites = FailureDetector(plan.sites, now, delays_s)
-        self._workers = FailureDetector((), now)
-        self._tokens = TokenDeadline(plan.predicted.token_ms / 1e3)
-        self._send, self._endings = trio.open_memory_channel[FailureSuspicion | PlannedEnd](math.inf)
-        self._last = FailureSuspicion("")
+        self._site_detector = FailureDetector(plan.sites, now, delays_s)
+        #: It watches no worker until `mark_ready`.
+        self._worker_detector = FailureDetector((), now)
+        self._token_deadline = TokenDeadline(plan.predicted.token_ms / 1e3)
+        #: The queue of reasons to end the epoch. The first one decides.
+        self._send_ending, self._endings = trio.open_memory_channel[FailureSuspicion | PlannedEnd](math.inf)
+        #: The suspicion that has ended the epoch, once one has.
+        self._cause = FailureSuspicion("")
+        #: Whether the deployment has sent requests to the ring.
         self._has_requests = False
+        #: How many tokens the ring had made in earlier epochs.
         self._tokens_before = serving.tokens_total
-        self._death: Crash | None = None
+        self._first_death: Crash | None = None
         #: Whether a worker has crashed or reported a failure of its own, as opposed to being killed or cut off.
         self._has_own_failure = False
+        #: Set when a worker's death is reported.
         self._died = trio.Event()
-        self._lost: set[str] = set()
+        #: The sites that are certainly lost, and so need no further ping.
+        self._lost_sites: set[str] = set()
         #: Sites whose reports have ended, and those of them whose connection broke.
         self._streams_ended: set[str] = set()
         self._broken: set[str] = set()
-        self._stream_ends = trio.Event()
+        #: This event is set, and replaced, whenever `_streams_ended` grows.
+        self._any_stream_ended = trio.Event()
+        #: The sites that `probe` is pinging now.
         self._probing: set[str] = set()
-        self._gossip_send, self._gossip_suspects = trio.open_memory_channel[str](math.inf)
+        self._send_gossip_suspect, self._gossip_suspects = trio.open_memory_channel[str](math.inf)
         #: Set once the subscription to every site's events was opened, or has failed.
         self.listening = trio.Event()
 
@@ -122,15 +154,15 @@ class LiveEpoch:
 
     def suspect(self, site: str, reason: str, worker: str = "", *, how: Symptom = Symptom.CALL) -> None:
         """Report a suspected failure at a site, or of the whole ring if `site` is empty. This ends the epoch."""
-        self._send.send_nowait(FailureSuspicion(reason, site, worker, how))
+        self._send_ending.send_nowait(FailureSuspicion(reason, site, worker, how))
 
     def end(self, change: PlannedEnd) -> None:
         """End the epoch for a planned change, unless something else has ended it first."""
-        self._send.send_nowait(change)
+        self._send_ending.send_nowait(change)
 
     def declare_lost(self, site: str, reason: str, how: Symptom = Symptom.GOSSIP) -> None:
         """Mark a site of the plan as certainly lost, and end the epoch."""
-        self._lost.add(site)
+        self._lost_sites.add(site)
         self.suspect(site, reason, how=how)
 
     def detection(self) -> Detection:
@@ -138,15 +170,18 @@ class LiveEpoch:
 
         The silence counts from the last token if requests wait for one, else from the site's last report.
         """
-        now, suspicion = trio.current_time(), self._last
-        last_s = self.serving.last_token_s if self.serving.decoding else self._sites.last_report_s(suspicion.site, now)
+        now = trio.current_time()
+        suspicion = self._cause
+        last_s = (
+            self.serving.last_token_s
+            if self.serving.decoding
+            else self._site_detector.last_report_s(suspicion.site, now)
+        )
         return Detection(suspicion.how.value, suspicion.by or self.ring.owner, max(0.0, now - last_s))
 
     def suspect_by_gossip(self, site: str) -> None:
-        """Ping a site of the plan that gossip has declared dead. Gossip may be wrong, if the fault is at our
-        own site.
-        """
-        self._gossip_send.send_nowait(site)
+        """Ping a site that gossip has declared dead. Gossip may be wrong, if the fault is at our own site."""
+        self._send_gossip_suspect.send_nowait(site)
 
     async def probe(self, site: str, reason: str, how: Symptom) -> None:
         """Ping a site, and declare it lost unless it answers. For a late token, the site also checks its workers."""
@@ -154,21 +189,19 @@ class LiveEpoch:
             return
         self._probing.add(site)
         if await self._answers(site, late=how == Symptom.LATE_TOKEN):
-            self._sites.answered(site, trio.current_time())
+            self._site_detector.answered(site, trio.current_time())
         else:
-            self._sites.missed(site)
+            self._site_detector.missed(site)
             self.declare_lost(site, reason, how)
         self._probing.discard(site)
 
     async def listen(self, nursery: trio.Nursery) -> None:
-        """Subscribe to the events of every site of the plan, and monitor their arrival. The tasks continue in
-        `nursery`.
-        """
+        """Subscribe to the events of every site of the plan, and start the tasks in `nursery` that watch them."""
         nursery.start_soon(self._probe_gossip_suspects, nursery)
         nursery.start_soon(self._monitor, nursery)
         async with trio.open_nursery() as opening:
             for site in self.plan.sites:
-                opening.start_soon(nursery.start, self._listen, site)
+                opening.start_soon(nursery.start, self._read_events, site)
         self.listening.set()
 
     async def unless_ended(self, deploying: Callable[[], Awaitable[_T]]) -> _T | ShardFailed | PlannedEnd:
@@ -177,14 +210,15 @@ class LiveEpoch:
         A failure is returned, not raised: it has to cross two nurseries, which would wrap it in groups.
         """
         interruption: ShardFailed | PlannedEnd | None = None
-        self._last = FailureSuspicion("", how=Symptom.DEPLOYMENT)
+        self._cause = FailureSuspicion("", how=Symptom.DEPLOYMENT)
         async with trio.open_nursery() as nursery:
 
             async def watch() -> None:
                 nonlocal interruption
                 ending = await self._endings.receive()
                 if isinstance(ending, FailureSuspicion):
-                    self._last, interruption = ending, ShardFailed(ending.site, PeerUnreachable(ending.reason))
+                    self._cause = ending
+                    interruption = ShardFailed(ending.site, PeerUnreachable(ending.reason))
                 else:
                     interruption = ending
                 nursery.cancel_scope.cancel()
@@ -195,9 +229,9 @@ class LiveEpoch:
             except ShardFailed as error:
                 interruption = error
                 if isinstance(error.error, WorkerError):
-                    self._death = self._death or Crash.read(error.worker, str(error))
+                    self._first_death = self._first_death or Crash.read(error.worker, str(error))
             nursery.cancel_scope.cancel()
-        if isinstance(interruption, ShardFailed) and (death := self._death) is not None:
+        if isinstance(interruption, ShardFailed) and (death := self._first_death) is not None:
             site = death.worker.partition("/")[0]
             return ShardFailed(site, WorkerError(f"{death.worker}: {death.cause}"), death.worker)
         return result if interruption is None else interruption
@@ -211,7 +245,7 @@ class LiveEpoch:
     @property
     def broke_under_requests(self) -> bool:
         """Whether a worker or a channel ended the deployment after requests had been sent to the ring."""
-        return self._has_requests and self._last.how in (Symptom.WORKER, Symptom.CHANNEL)
+        return self._has_requests and self._cause.how in (Symptom.WORKER, Symptom.CHANNEL)
 
     @property
     def is_loading(self) -> bool:
@@ -224,11 +258,14 @@ class LiveEpoch:
         return self.serving.tokens_total - self._tokens_before > len(self.serving.live)
 
     async def first_death(self) -> Crash | None:
-        """The first death of a worker in this epoch. If only a neighbour has complained, waits for the report."""
-        if self._death is None and self._last.how == Symptom.CHANNEL:
+        """Return the epoch's first death of a worker, or None.
+
+        A neighbour may notice a death before it is reported, so after a broken channel this waits briefly.
+        """
+        if self._first_death is None and self._cause.how == Symptom.CHANNEL:
             with trio.move_on_after(DEATH_REPORT_S):
                 await self._died.wait()
-        return self._death
+        return self._first_death
 
     async def broke_from_outside(self, loss: Loss) -> bool:
         """Whether a worker was killed or stopped, or a channel broke, although no worker failed by itself."""
@@ -237,12 +274,13 @@ class LiveEpoch:
             return False
         if death is not None:
             return death.is_external
-        return self._last.how == Symptom.CHANNEL or (isinstance(loss, RingLoss) and bool(loss.hung_worker))
+        return self._cause.how == Symptom.CHANNEL or (isinstance(loss, RingLoss) and bool(loss.hung_worker))
 
     def mark_ready(self) -> None:
         """Record that the ring now serves, and start monitoring the individual workers too."""
-        self.ready_at = now = trio.current_time()
-        self._workers = FailureDetector((shard.key for shard in self.plan.shards), now)
+        now = trio.current_time()
+        self.ready_at = now
+        self._worker_detector = FailureDetector((shard.key for shard in self.plan.shards), now)
 
     @property
     def was_ready(self) -> bool:
@@ -254,17 +292,19 @@ class LiveEpoch:
         ending = await self._endings.receive()
         if not isinstance(ending, FailureSuspicion):
             return ending
-        self._last = ending
-        sites = await self.unreachable_sites({ending.site} - {""}, self.plan.sites)
+        self._cause = ending
+        sites = await self.unreachable_sites(accused={ending.site} - {""}, others=self.plan.sites)
         accused = ending.accused or ending.worker
         return RingLoss(
-            ending.reason,
-            sites,
-            self.served_s,
+            reason=ending.reason,
+            sites=sites,
+            served_s=self.served_s,
             hung_worker=ending.worker,
             replaceable_worker=accused if self.ring.standbys.covers(self.ring.plan, accused) else "",
             reports_missing=ending.reports_missing,
         )
+
+    # ---------------------------------------------------------------- pinging sites
 
     async def unreachable_sites(self, accused: Collection[str], others: Collection[str] = ()) -> frozenset[str]:
         """Ping the `accused` sites, and the `others` that have not just reported. Returns the sites that do not answer.
@@ -272,9 +312,9 @@ class LiveEpoch:
         Sites already known to be lost are not pinged again. If another site is lost at the same moment as the accused,
         its connection breaks as well, which ends the next deployment.
         """
-        responsive = self._sites.fresh(trio.current_time()) - self._streams_ended
+        responsive = self._site_detector.fresh(trio.current_time()) - self._streams_ended
         sites = {*accused, *(set(others) - responsive)}
-        silent = sites & (self._lost | self._replaceable())
+        silent = sites & (self._lost_sites | self._replaceable_sites())
 
         async def ask(site: str) -> None:
             if not await self._answers(site):
@@ -295,19 +335,19 @@ class LiveEpoch:
             answered = await self._ping(site, late=late)
             scope.cancel()
 
-        timeout = AnswerTimeout(self._sites.answer_s(site), sent_at)
+        timeout = AnswerTimeout(self._site_detector.answer_s(site), sent_at)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask, nursery.cancel_scope)
             while not timeout.expired(trio.current_time()):
-                if self._sites.reported_since(site, sent_at) or site in self._replaceable():
+                if self._site_detector.reported_since(site, sent_at) or site in self._replaceable_sites():
                     break
                 await trio.sleep(TICK_S)
             nursery.cancel_scope.cancel()
-        return answered is True or self._sites.reported_since(site, sent_at)
+        return answered is True or self._site_detector.reported_since(site, sent_at)
 
     async def _ping(self, site: str, *, late: bool) -> bool:
         """Ping a site until it answers or is unreachable, without a timeout. One broken connection is tolerated."""
-        broken = False
+        has_failed_once = False
         while True:
             try:
                 await self.view.peer(site).ping(PING_DEADLINE_S, late=late)
@@ -317,15 +357,17 @@ class LiveEpoch:
             except DeadlineExceeded:
                 continue  # the caller says when it is too late
             except MeshError as error:
-                lost = broken or site in self._streams_ended or not self.view.alive(site)
-                if lost or not isinstance(error, PeerUnreachable):
+                is_lost = has_failed_once or site in self._streams_ended or not self.view.alive(site)
+                if is_lost or not isinstance(error, PeerUnreachable):
                     return False
-            broken = True
+            has_failed_once = True
             with trio.move_on_after(PING_RETRY_S):  # shorter if its event stream ends, which confirms the loss
                 while site not in self._streams_ended:
-                    await self._stream_ends.wait()
+                    await self._any_stream_ended.wait()
 
-    async def _listen(self, site: str, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+    # ---------------------------------------------------------------- reading events, and noticing their absence
+
+    async def _read_events(self, site: str, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Read the events of one site's workers, and suspect the site when the stream ends."""
         request = peer_pb2.EventsRequest(job=self.ring.id, epoch=wire_epoch(self.epoch), joins_tokens=True)
         reason = f"the peer at {site} stopped reporting"
@@ -335,7 +377,7 @@ class LiveEpoch:
                 task_status.started()
                 started = True
                 async for event in events:
-                    self._sites.reported(site, trio.current_time())
+                    self._site_detector.reported(site, trio.current_time())
                     self._on_event(site, event)
         except MeshError as error:
             reason = str(error)
@@ -345,25 +387,27 @@ class LiveEpoch:
         if not started:
             task_status.started()
         self._streams_ended.add(site)
-        self._stream_ends.set()
-        self._stream_ends = trio.Event()
+        self._any_stream_ended.set()
+        self._any_stream_ended = trio.Event()
         self.suspect(site, reason, how=Symptom.CONNECTION)
 
     def _on_event(self, site: str, event: peer_pb2.WorkerEvent) -> None:
+        """Pass one event of a worker on to whatever it concerns, and count it as a sign of that worker's life."""
         if (event.epoch.counter, event.epoch.owner) != self.epoch:
             return  # from an older epoch, or from the peer itself, which sends no epoch
         if event.HasField("reclaim"):
             self.ring.feedback.note_reclaim(site, event, trio.current_time())
             return
-        worker, now = f"{site}/{event.device}", trio.current_time()
-        self._workers.reported(worker, now)
+        worker = f"{site}/{event.device}"
+        now = trio.current_time()
+        self._worker_detector.reported(worker, now)
         match event.WhichOneof("event"):
             case "token":
                 for token in (event.token, *event.more_tokens):
-                    self._tokens.token(now)
+                    self._token_deadline.token(now)
                     self.serving.accept(token)
             case "alive":
-                if self._workers.stepped(worker, event.alive.steps + event.alive.layers, now):
+                if self._worker_detector.stepped(worker, event.alive.steps + event.alive.layers, now):
                     self.serving.worked_s = now
             case "direct":
                 self.serving.note_direct(event.direct)
@@ -372,32 +416,39 @@ class LiveEpoch:
             case "failure" if event.failure.request:
                 self.serving.fail(event.failure.request, f"{worker}: {event.failure.reason}")
             case "failure" if not self._is_standby(worker):
-                reason, accused = f"{worker}: {event.failure.reason}", event.failure.neighbour or worker
-                death = Crash.read(worker, event.failure.reason)
-                self._has_own_failure |= not (event.failure.neighbour or (death and death.is_external))
-                if event.failure.fatal:
-                    self._death = self._death or death
-                    self._died.set()
-                how = Symptom.CHANNEL if event.failure.neighbour else Symptom.WORKER
-                self._send.send_nowait(
-                    FailureSuspicion(reason, accused.split("/")[0], how=how, by=worker, accused=accused)
-                )
+                self._on_worker_failure(worker, event.failure)
+
+    def _on_worker_failure(self, worker: str, failure: peer_pb2.FailureEvent) -> None:
+        """End the epoch because a worker has failed, or has lost its channel to `failure.neighbour`."""
+        death = Crash.read(worker, failure.reason)
+        was_killed = death is not None and death.is_external
+        if not failure.neighbour and not was_killed:
+            self._has_own_failure = True
+        if failure.fatal:
+            self._first_death = self._first_death or death
+            self._died.set()
+        accused = failure.neighbour or worker
+        suspicion = FailureSuspicion(
+            reason=f"{worker}: {failure.reason}",
+            site=accused.split("/")[0],
+            how=Symptom.CHANNEL if failure.neighbour else Symptom.WORKER,
+            by=worker,
+            accused=accused,
+        )
+        self._send_ending.send_nowait(suspicion)
 
     async def _probe_gossip_suspects(self, nursery: trio.Nursery) -> None:
         async for site in self._gossip_suspects:
             nursery.start_soon(self.probe, site, f"{site} fell silent, and gossip misses it too", Symptom.GOSSIP)
 
-    def _replaceable(self) -> set[str]:
-        """The sites whose connection broke, if standbys elsewhere are ready for all of their shards.
-
-        Pinging such sites would take as long as failing over.
-        """
+    def _replaceable_sites(self) -> set[str]:
+        """Return the sites whose connection broke, if standbys elsewhere are ready for all their shards; else none."""
         sites = self._broken
-        ready = sites and all(
+        are_covered = sites and all(
             self.ring.standbys.covers(self.ring.plan, shard.key) for shard in self.plan.shards if shard.site in sites
         )
-        covered = self.ring.standbys.with_mirrors(self.ring.standbys.without_failed(self.plan), ready=True)
-        return sites if ready and covered.promoted(sites) is not None else set()
+        plan_with_spares = self.ring.standbys.with_mirrors(self.ring.standbys.without_failed(self.plan), ready=True)
+        return sites if are_covered and plan_with_spares.promoted(sites) is not None else set()
 
     def _is_standby(self, worker: str) -> bool:
         """Whether the worker is only a standby, whose failure is no loss."""
@@ -407,31 +458,33 @@ class LiveEpoch:
         """Ping silent sites, suspect silent workers, and suspect the ring if live requests make no progress."""
         while True:
             await trio.sleep(CHECK_S)
-            now, before_s = trio.current_time(), self._sites.suspended_s
-            self._sites.check(now)
-            self._workers.check(now)
-            self.serving.suspended(self._sites.suspended_s - before_s)
-            for site in self._sites.silent(now):
+            now = trio.current_time()
+            suspended_before_s = self._site_detector.suspended_s
+            self._site_detector.check(now)
+            self._worker_detector.check(now)
+            self.serving.suspended(self._site_detector.suspended_s - suspended_before_s)
+            for site in self._site_detector.silent(now):
                 nursery.start_soon(self.probe, site, f"{site} fell silent", Symptom.LATE_REPORT)
             if not self.serving.decoding:
-                self._tokens.pause()
-            elif self._tokens.late(now):
+                self._token_deadline.pause()
+            elif self._token_deadline.late(now):
                 for site in self.plan.sites:
                     nursery.start_soon(
                         self.probe, site, f"{site} fell silent, and a token was late", Symptom.LATE_TOKEN
                     )
-            for site in self._sites.overdue(now):
+            for site in self._site_detector.overdue(now):
                 reason = f"{site} answers, but its reports have not arrived for {REPORT_TIMEOUT_S:.0f} s"
                 self.suspect(site, reason, how=Symptom.LATE_REPORT)
             if self.ready_at <= now:
                 self._check_workers(now)
 
     def _check_workers(self, now: float) -> None:
-        for worker in self._workers.overdue(now):
+        """Suspect a worker that has stopped reporting, and the whole ring if a started request makes no progress."""
+        for worker in self._worker_detector.overdue(now):
             reason = f"the worker {worker} was silent for {REPORT_TIMEOUT_S:.0f} s"
             self.suspect(worker.split("/")[0], reason, worker, how=Symptom.LATE_REPORT)
         for request in self.serving.live:
             started = request.started_with is not None and not request.finished
-            if started and self._workers.is_stalled(request.progress_at, now):
+            if started and self._worker_detector.is_stalled(request.progress_at, now):
                 reason = f"no token and no step for request {request.name} in {STALL_S:.0f} s"
                 self.suspect("", reason, how=Symptom.LATE_TOKEN)

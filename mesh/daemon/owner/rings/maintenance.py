@@ -91,7 +91,7 @@ class Maintenance:
         """Wait for a reason to migrate, and for the weights. A ring with replaced files stays, unless it is drained."""
         while True:
             plan, cause = await self._moves.wait(info)
-            if cause.how != DRAIN and not await self._context.can_reload():
+            if cause.how != DRAIN and not await self._context.control.can_reload():
                 await trio.sleep(STAY_S)
             elif await self._moves.fetch(info, plan, cause):
                 return plan, cause
@@ -106,10 +106,10 @@ class Maintenance:
         sizing, context = self._planning.sizing, self._context
         while True:
             plan = await sizing.wait(lambda: live.plan)
-            if not live.ring.is_ready or await context.can_reload():
+            if not live.ring.is_ready or await context.control.can_reload():
                 break
             # A replica's requests go on at the main ring.
-            if sizing.is_reclaimed and (live.ring is not context.job or context.drain()):
+            if sizing.is_reclaimed and (live.ring is not context.job or context.control.drain()):
                 break
         logger.info(
             "job %s resizes its KV caches to context %d and concurrency %d",
@@ -136,7 +136,7 @@ class Maintenance:
                 return
             live.plan = standbys.plan = self._planning.compromised(renewed, "", has_served=True)
             ring.amend_plan(live.plan)
-            self._context.on_change()
+            self._context.control.on_change()
             await release(live.view, former, live.plan, job=ring.id, epoch=live.epoch, lost=())
         spares.allow_standbys()
         with suppress(MeshError):  # the channels are opened after a loss then

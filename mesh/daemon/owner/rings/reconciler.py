@@ -1,4 +1,14 @@
-"""The one loop that gives a job the replicas and spares that `wanted` lists, and ends the others."""
+"""Starts and ends a job's replicas and spare workers, so that the job has what the rules in `wanted` ask for.
+
+`coordinator` runs this loop beside the main ring. Every pass has three steps:
+
+1. `_observe` collects the facts about the job: its rings, its queue, its quota.
+2. `wanted`, a pure function, says which *parts* the job should have, and why any other part must go.
+3. `reconcile` ends those parts, and starts the missing ones. It waits for neither: a later pass sees the result.
+
+A part is a replica (`replica_ring`), or a standby or mirror of some ring (`spares`). A *listed* replica is in the job's
+plan, and starts again after it has failed. A *scaled* replica comes and goes with the load (`scaling`).
+"""
 
 from __future__ import annotations
 
@@ -24,50 +34,72 @@ from topology import Constraints, Plan
 logger = logging.getLogger(__name__)
 
 #: The time between two passes, and the same for a job that follows load.
-PASS_S, SCALING_PASS_S = 0.5, 0.25
+PASS_S = 0.5
+SCALING_PASS_S = 0.25
 #: The longest time from a reason to end a mirror to the end of its worker.
 MIRRORS_END_S: Final = PASS_S + PING_DEADLINE_S
 #: The first and the longest pause before a listed replica starts again.
-AGAIN_FIRST_S, AGAIN_LONGEST_S = 5.0, 300.0
+AGAIN_FIRST_S = 5.0
+AGAIN_LONGEST_S = 300.0
 
 
 class _Slot:
-    """A listed replica over its restarts: its `share` of the requests, and the `plan` of its first start."""
+    """The place of one listed replica, which outlasts that replica's failures and restarts."""
 
     def __init__(self, share: float, plan: Plan | None) -> None:
-        self.share, self.plan = share, plan
+        #: The replica's share of the job's requests.
+        self.share = share
+        #: The plan for its first start. After that it is None, and the replica asks the planner.
+        self.plan = plan
+        #: The replica that fills the slot now, if any.
         self.replica: ReplicaRing | None = None
         self._backoff = Backoff(AGAIN_FIRST_S, AGAIN_LONGEST_S)
         self._began_at = 0.0
-        self._again_at: float | None = None
+        #: When the pause after the last replica's end is over; None unless that replica has ended.
+        self._restart_at: float | None = None
 
     def fill(self, replica: ReplicaRing) -> None:
-        """Make a new replica this slot's."""
-        replica.ring.share, replica.ring.first_plan = self.share, self.plan
-        self.replica, self.plan, self._began_at, self._again_at = replica, None, trio.current_time(), None
+        """Put a new replica into the slot, and give it the slot's share and plan."""
+        replica.ring.share = self.share
+        replica.ring.first_plan = self.plan
+        self.replica = replica
+        self.plan = None
+        self._began_at = trio.current_time()
+        self._restart_at = None
 
     def pause_s(self, now: float) -> float | None:
-        """Empty the slot if its replica has ended, and return what is left of the pause since. Else None."""
+        """Return the seconds until an ended replica may start again, or None if the slot's replica has not ended.
+
+        The first call after its end empties the slot and begins the pause. The pause grows with each early failure.
+        """
         if self.replica is not None and self.replica.is_released:
             if now - self._began_at > AGAIN_LONGEST_S:
                 self._backoff.reset()
             logger.warning(
                 "replica %s will start again: %s", self.replica.ring.id, self.replica.ring.error or "evicted"
             )
-            self.replica, self._again_at = None, now + self._backoff.next_s()
-        return None if self._again_at is None else self._again_at - now
+            self.replica = None
+            self._restart_at = now + self._backoff.next_s()
+        return None if self._restart_at is None else self._restart_at - now
 
 
 class Reconciler:
-    """Keeps the rings and spares beside `main` as they should be. Its tasks run in `nursery`."""
+    """Keeps the replicas and spares beside the ring `main` as they should be. Its tasks run in `nursery`."""
 
     def __init__(self, context: JobContext, main: MainRing, nursery: trio.Nursery) -> None:
-        self._context, self._job, self._main, self._nursery = context, context.job, main, nursery
+        self._context = context
+        self._job = context.job
+        self._main = main
+        self._nursery = nursery
+        #: Finds devices for a new scaled replica.
         self._placer = ReplicaPlacer(context, main, self._start)
+        #: The listed and the scaled replicas that are running, by their ring's id.
         self._replicas: dict[str, ReplicaRing] = {}
         self._slots: list[_Slot] = []
+        #: Tells from the recent load whether the job needs more rings or fewer.
         self._demand = Demand(trio.current_time())
-        self._published_use_s = -math.inf
+        #: The time of the job's last use, as `_publish_idle` last published it.
+        self._published_used_at_s = -math.inf
 
     async def run(self) -> None:
         """Reconcile the job until cancelled."""
@@ -84,8 +116,9 @@ class Reconciler:
         if self._main.first_plan is None:
             return
         self._slots = self._slots or _slots_of(self._main.first_plan, self._job.wanted)
-        self._replicas = {name: each for name, each in self._replicas.items() if not each.ring.ended}
-        spares = {each.ring.id: each.spares for each in (self._main, *self._replicas.values()) if each.spares}
+        self._replicas = {ring_id: replica for ring_id, replica in self._replicas.items() if not replica.ring.ended}
+        runners = (self._main, *self._replicas.values())
+        spares = {runner.ring.id: runner.spares for runner in runners if runner.spares}
         parts, dismissed = wanted(self._observe(spares.values()))
         for part, reason in dismissed.items():
             if part.kind is Kind.MIRROR:
@@ -95,12 +128,14 @@ class Reconciler:
                 self._replicas.pop(part.ring).cancel()
                 self._demand.changed()
         for part in parts:
-            self._keep(part, spares)
+            self._ensure(part, spares)
 
-    def _keep(self, part: Part, spares: Mapping[str, Spares]) -> None:
+    def _ensure(self, part: Part, spares: Mapping[str, Spares]) -> None:
+        """Start a wanted part, unless it is running already. `spares` has the spares of each ring, by its id."""
         match part.kind:
             case Kind.LISTED if self._slots[part.slot].replica is None:
-                self._slots[part.slot].fill(replica := ReplicaRing(self._context, self._main))
+                replica = ReplicaRing(self._context, self._main)
+                self._slots[part.slot].fill(replica)
                 self._start(replica)
             case Kind.NEW_REPLICA:
                 self._placer.add(self._demand, self._nursery)
@@ -108,7 +143,7 @@ class Reconciler:
                 spares[part.ring].keep(part.worker)
             case Kind.NEW_MIRRORS:
                 job = self._job
-                taken = self._placer.taken().union(each.offer.standby.key for each in job.mirrors)
+                taken = self._placer.taken().union(mirror.offer.standby.key for mirror in job.mirrors)
                 spares[part.ring].place_mirrors(idle_devices(self._context.view.recent(), job.wanted, job.owner, taken))
 
     def _start(self, replica: ReplicaRing) -> None:
@@ -116,27 +151,31 @@ class Reconciler:
         replica.start()
 
     def _observe(self, spares: Collection[Spares]) -> JobFacts:
-        job, requests, now = self._job, self._main.requests, trio.current_time()
+        """Take a sample of the job's load, and return all facts that `wanted` needs."""
+        job = self._job
+        requests = self._main.requests
+        now = trio.current_time()
         scaled = [
             ScaledFacts(
-                ring.id,
-                ring.sites,
-                ring.is_ready,
-                ring.has_to_move,
-                each.serving.load,
+                id=ring.id,
+                sites=ring.sites,
+                is_ready=ring.is_ready,
+                has_to_move=ring.has_to_move,
+                load=replica.serving.load,
                 is_fetching=not ring.is_ready and bool(ring.fetched_in),
             )
-            for each in self._replicas.values()
-            if (ring := each.ring).is_scaled
+            for replica in self._replicas.values()
+            if (ring := replica.ring).is_scaled
         ]
-        self._demand.sample(now, queued=(queued := requests.queued), running=requests.running)
-        if not job.is_ready or (queued and not all(each.is_ready for each in scaled)):
-            self._demand.changed()  # a queue before a ring that loads does not call for another ring
-        # An idle job would make a snapshot in each pass.
+        queued = requests.queued
+        self._demand.sample(now, queued=queued, running=requests.running)
+        if not job.is_ready or (queued and not all(replica.is_ready for replica in scaled)):
+            self._demand.changed()  # requests that wait for a ring to load are no reason to add another
+        # Only scaled replicas and mirrors depend on the sites, so other jobs save the cost of a snapshot in every pass.
         sites = self._context.view.recent().sites if scaled or job.mirrors else ()
         return JobFacts(
-            job.wanted,
-            self._demand,
+            asked=job.wanted,
+            demand=self._demand,
             is_ready=job.is_ready and not self._main.serving.closing,
             is_on_demand=bool(job.keep_alive_s),
             quota_left_bytes=self._context.quota_left(),
@@ -145,28 +184,34 @@ class Reconciler:
             scaled=scaled,
             queued=queued,
             scaling_pause_s=self._placer.again_at - now,
-            spares=[each.observe(now) for each in spares],
+            spares=[ring_spares.observe(now) for ring_spares in spares],
         )
 
     def _publish_idle(self) -> None:
-        """Publish which of the job and its scaled replicas are idle, and when the job was used."""
-        job, main, now = self._job, self._main, trio.current_time()
+        """Publish which rings are idle and when the job was last used, so that other jobs know what they may evict."""
+        job = self._job
+        main = self._main
+        now = trio.current_time()
         if not job.is_ready:
             return
-        ready = (each for each in self._replicas.values() if each.ring.is_scaled and each.ring.is_ready)
-        idle = [each.ring.id for each in ready if is_idle(each.serving.quiet_s)]
+        ready = (replica for replica in self._replicas.values() if replica.ring.is_scaled and replica.ring.is_ready)
+        idle = [replica.ring.id for replica in ready if is_idle(replica.serving.quiet_s)]
         if not job.held and is_idle(min(now - main.ready_at_s, main.requests.quiet_s), main.loaded_in_s):
             idle.append(job.id)
         if main.requests.is_busy:
             job.used_at_s = now
-        if idle != job.scaled.idle or (not job.held and job.used_at_s >= self._published_use_s + MIN_IDLE_S):
-            job.scaled.idle, self._published_use_s = idle, job.used_at_s
-            self._context.on_change()
+        if idle != job.scaled.idle or (not job.held and job.used_at_s >= self._published_used_at_s + MIN_IDLE_S):
+            job.scaled.idle = idle
+            self._published_used_at_s = job.used_at_s
+            self._context.control.on_change()
 
 
 def _slots_of(plan: Plan, asked: Constraints) -> list[_Slot]:
-    """The replicas that a plan lists, and those that are asked for but had no ring when a former owner was lost."""
-    slots = [_Slot(each.share, plan_of(plan, each)) for each in plan.replicas]
+    """Return a slot for each replica that the plan lists, and for each further one that the constraints ask for.
+
+    A plan lists too few if it comes from a former owner, which was lost while a replica was down.
+    """
+    slots = [_Slot(replica.share, plan_of(plan, replica)) for replica in plan.replicas]
     if isinstance(asked.replicas, int):
         slots += [_Slot(1 / asked.replicas, None) for _ in range(asked.replicas - 1 - len(slots))]
     return slots

@@ -1,4 +1,9 @@
-"""A replica: a further ring of a job, with its own id, epochs, workers and channels. It recovers independently."""
+"""A replica: a further ring of a job, with its own id, epochs, workers and channels.
+
+`reconciler` starts and ends replicas. A replica runs the same loop as the main ring (`runner`), on the model that the
+main ring has opened, and recovers from losses by itself. Unlike the main ring it never waits for capacity. When no plan
+is left it fails, and the job goes on without it.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +30,11 @@ from topology import Plan
 from topology.plan import Replica
 
 #: The constraints that concern a job as a whole, or only its main ring.
-_NOT_OF_REPLICAS: Final = ("replicas", "max_replicas", "standbys", "mirror")
+_JOB_WIDE_CONSTRAINTS: Final = ("replicas", "max_replicas", "standbys", "mirror")
 
 
 class ReplicaRing(RingRunner):
-    """The control loop of one replica beside `main`. Its plans leave out the devices in `taken` if possible.
-
-    The constraints `where` hold for its first plan only.
-    """
+    """The control loop of one replica."""
 
     ring: ReplicaState
 
@@ -45,22 +47,35 @@ class ReplicaRing(RingRunner):
         taken: frozenset[str] = frozenset(),
         where: Mapping[str, object] | None = None,
     ) -> None:
-        job, where = context.job, where or {}
-        constraints = {key: value for key, value in job.constraints.items() if key not in _NOT_OF_REPLICAS}
+        """Set up a replica. `start` runs it.
+
+        Args:
+            context: What all rings of the job share.
+            main: The job's main ring, whose model must be open.
+            admit: Checks the first plan, and raises a MeshError to refuse it.
+            taken: Devices (`site/device`) that its plans avoid if possible, beside those of the job's other rings.
+            where: Additional constraints, which hold only for its first plan.
+        """
+        job = context.job
+        where = where or {}
+        constraints = {key: value for key, value in job.constraints.items() if key not in _JOB_WIDE_CONSTRAINTS}
         ring = ReplicaState(
-            main.replicas.next_id(),
-            job.model,
-            job.strategy,
-            {**constraints, **where},
-            job.owner,
-            job.content,
+            id=main.replicas.next_id(),
+            model=job.model,
+            strategy=job.strategy,
+            constraints={**constraints, **where},
+            owner=job.owner,
+            content=job.content,
             crashes=job.crashes,
             main=job,
         )
         aids = PlanningAids(context.inspector, context.quota_left, taken=lambda: taken | main.replicas.taken(ring))
-        super().__init__(ring, context, Replicas(ring), admit, aids)
-        self.info, self.serving.on_direct = main.model, main.requests.note_direct
+        super().__init__(ring, context, replicas=Replicas(ring), admit=admit, aids=aids)
+        self.info = main.model
+        self.serving.on_direct = main.requests.note_direct
+        #: All replicas of the job. This one is among them from `start` until its workers are gone.
         self._siblings = main.replicas
+        #: The job's own values for the keys of `where`, which apply again after the first plan.
         self._later_constraints = {key: constraints.get(key) for key in where}
         self._scope = trio.CancelScope()
         self._released = trio.Event()
@@ -84,6 +99,7 @@ class ReplicaRing(RingRunner):
         await self._released.wait()
 
     async def _run(self) -> None:
+        """Run epochs until the replica fails or is cancelled, and then end its workers."""
         try:
             with self._scope:
                 await self.serving.open(self.model)
@@ -99,11 +115,13 @@ class ReplicaRing(RingRunner):
         self._changed()
 
     async def _admit_first(self, plan: Plan) -> tuple[Plan, LoadProgress | None]:
+        """Admit the first plan, and drop the constraints that held only for it."""
         admitted = await super()._admit_first(plan)
         self.ring.constrain(**self._later_constraints)
         return admitted
 
     async def _perform(self, action: NextAction) -> EpochSpec:
+        """Carry out an action. If it needs a new plan, record that: a scaled replica is ended rather than moved."""
         if isinstance(action, Recover) and action.spec.plan is None:
             self.ring.has_to_move = True
         return await super()._perform(action)

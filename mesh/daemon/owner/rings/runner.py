@@ -1,12 +1,22 @@
-"""The owner's side of one ring: plan, deploy, serve, and plan again around what was lost.
+"""The control loop of one ring: it plans, deploys and serves, and plans again around whatever was lost.
+
+A *ring* is a pipeline of workers that together hold one copy of a model. An *epoch* is one deployment of a ring, and
+one pass of this loop:
 
     EpochSpec ──> plan ──> deploy ──> serve ──> EpochOutcome ──> next_action ──> EpochSpec ──> ...
 
-Every pass of that loop is a new epoch. Workers refuse messages of older ones, so those can do no harm. Live requests
-wait between two epochs, and resume with the tokens they have.
+1. `_choose_plan` takes the plan that the `EpochSpec` gives, or asks the planner for one.
+2. `_begin_epoch` evicts other jobs if the plan says so, raises the epoch's number, and ends unneeded workers.
+3. `_deploy_and_serve` starts the workers (`deployment.deploy`, the module to read next). It then waits until
+   `deployment.live_epoch` reports one of the `deployment.outcomes`.
+4. `next_action`, a pure function, decides what follows that outcome, and `_perform` carries it out.
 
-`deployment.outcomes` lists the ways in which an epoch ends, and `next_action` decides what follows each. This module
-does the waiting and the calls.
+Workers refuse messages of older epochs, so a late message can do no harm. Requests wait between two epochs, and resume
+with the tokens that they have.
+
+Two kinds of failure are told apart. After a *loss* of a site, a worker or a channel, the ring recovers on what is left.
+A *crash* is a worker's death before it has ever answered, which suggests that the plan itself cannot run. If it
+repeats, the ring does without the option or the device that `crashes` suspects.
 """
 
 from __future__ import annotations
@@ -85,35 +95,54 @@ logger = logging.getLogger(__name__)
 
 
 class RingRunner:
-    """The control loop of one ring, which fails when no plan is left. `MainRing` and `ReplicaRing` run it.
+    """The control loop of one ring, which fails when no plan is left.
 
-    `replicas` are the rings that yield their devices to this ring. `admit` checks the first plan before anything is
-    done for it.
+    The subclasses `MainRing` and `ReplicaRing` run it, by calling `_advance` again and again.
     """
 
     def __init__(
         self, ring: RingState, context: JobContext, replicas: Replicas, admit: Admit, aids: PlanningAids
     ) -> None:
-        view, helpers = context.view, context.helpers
+        """Set up a ring that has no workers yet.
+
+        Args:
+            ring: The ring's state, which this loop changes and the job's status shows.
+            context: What all rings of the job share.
+            replicas: The rings that give up their devices if this one needs them.
+            admit: Checks the first plan before anything is done for it, and raises a MeshError to refuse it.
+            aids: What the planner needs beyond the snapshot of the mesh.
+        """
+        view = context.view
+        helpers = context.helpers
         self.ring = ring
         #: The model; None until it has been opened.
         self.info: ModelInfo | None = None
+        #: The ring's requests, which outlast its epochs.
         self.serving = RequestManager(ring, view, helpers, context.served, context.cache_keys)
-        self._view, self._spawn, self._changed = view, context.spawn, context.on_change
+        self._view = view
+        self._spawn = context.spawn
+        self._changed = context.control.on_change
         self._admit = admit
+        #: Counts the recent losses, and knows the sites that plans must avoid for now.
         self._losses = RingLosses()
+        #: Chooses better network paths between the ring's sites, and remembers those that have failed.
         self._detours = Detours()
-        self._delays_s: dict[str, float] = {}
+        #: How late each site's reports have been. Every epoch's failure detector starts from these.
+        self._report_delays_s: dict[str, float] = {}
         self.planning = RingPlanner(
             ring, view, helpers, losses=self._losses, serving=self.serving, replicas=replicas, aids=aids
         )
         moves = Moves(ring, view, self.planning, self._losses, self._wake_for_move)
+        #: Looks for better paths, placements and cache sizes while the ring serves.
         self._maintenance = Maintenance(context, self.planning, moves, self._detours)
+        #: Ends an epoch that is still fetching weights if another plan would serve sooner.
         self._race = Race(ring, view, self.planning, self._losses, self._wake_for_race)
         #: Whether a first load that has fetched weights was interrupted by an outage, and so waits instead of failing.
         self._is_interrupted = False
-        #: When the last epoch began to serve, and the longest time that one took to load.
-        self.ready_at_s = self.loaded_in_s = 0.0
+        #: When the last epoch began to serve.
+        self.ready_at_s = 0.0
+        #: The longest time that any epoch took to load.
+        self.loaded_in_s = 0.0
         #: The epoch that is deployed or serves; None between two.
         self._live: LiveEpoch | None = None
 
@@ -123,7 +152,10 @@ class RingRunner:
         return self._maintenance.spares if self._live is not None else None
 
     def site_left(self, site: str, *, announced: bool = True) -> None:
-        """Continue the ring without a site that gossip reports as leaving (`announced`) or dead, if it uses that."""
+        """React to gossip's news that a site has left the mesh (`announced`) or is dead, if the ring uses that site.
+
+        A departure ends the epoch at once. A death is first checked with a ping, because gossip may be wrong.
+        """
         if self._live is None or site not in self._live.plan.sites:
             return
         if announced:
@@ -138,7 +170,7 @@ class RingRunner:
         return self.info
 
     def serving_epoch(self) -> tuple[LiveEpoch, ModelInfo] | None:
-        """The epoch that serves now, if one does, and its model."""
+        """Return the epoch that serves now and its model, or None if the ring is not ready."""
         return (self._live, self.model) if self._live is not None and self.ring.is_ready else None
 
     def user_error(self, error: Exception) -> MeshError:
@@ -152,7 +184,7 @@ class RingRunner:
             return PlanError(why)
         return self._losses.no_way or JobFailed(f"no plan is left after a loss: {why}")
 
-    # -- what `MainRing` does otherwise
+    # ---------------------------------------------------------------- hooks that `MainRing` overrides
 
     @property
     def _may_wait(self) -> bool:
@@ -160,15 +192,19 @@ class RingRunner:
         return False
 
     @property
-    def _persists(self) -> bool:
-        """Whether the ring outlasts every error."""
+    def _outlasts_errors(self) -> bool:
+        """Whether the ring pauses and tries again after errors that would otherwise end it."""
         return False
 
     async def _new_plan(self) -> Plan:
+        """Ask the planner for the ring's next plan. Raises PlanError and TopologyError."""
         return await self.planning.following(self.model)
 
     async def _wait_for_plan(self, error: PlanError | TopologyError) -> EpochSpec | None:
-        """Wait until another attempt may find a plan, and return it if it is known. None if the ring does not wait."""
+        """Wait until planning is worth another attempt, after it has failed with `error`.
+
+        Returns the spec for that attempt, which may name a plan to use, or None if the ring does not wait.
+        """
         return None
 
     async def _wake_for_weights(self, plan: Plan) -> bool:
@@ -176,18 +212,22 @@ class RingRunner:
         return False
 
     async def _wake_for_move(self) -> None:
-        """Wake sites for a ring with requests that has to leave its own."""
+        """Wake sleeping sites to move to, when the ring has requests and must leave its present sites."""
 
     async def _wake_for_race(self, sleepers: Sequence[Sleeper]) -> None:
-        """Wake these sites if requests wait, whose users may wake them. Raises MeshError."""
+        """Wake these sites, if requests are waiting and their users may wake them. Raises MeshError."""
 
     def _note_served(self, loaded_in_s: float) -> None:
-        self.ring.has_served, self.ring.is_failing_over = True, False
-        self.ready_at_s, self.loaded_in_s = trio.current_time(), max(self.loaded_in_s, loaded_in_s)
+        """Record that an epoch has begun to serve, after loading for `loaded_in_s`."""
+        self.ring.has_served = True
+        self.ring.is_failing_over = False
+        self.ready_at_s = trio.current_time()
+        self.loaded_in_s = max(self.loaded_in_s, loaded_in_s)
 
-    # -- an epoch
+    # ---------------------------------------------------------------- the loop
 
     async def _advance(self, spec: EpochSpec) -> EpochSpec:
+        """Run one epoch and the action that follows it, and return the spec of the next epoch."""
         return await self._perform(await self._run_epoch(spec))
 
     async def _run_epoch(self, spec: EpochSpec) -> NextAction:
@@ -199,13 +239,17 @@ class RingRunner:
         self.info = self.planning.for_plan(self.model, plan)
         plan = with_drafts_of(self.model, plan, self.ring.wanted)
         await self._begin_epoch(plan, spec, downloaded)
-        live = self._live = LiveEpoch(self.ring, plan, self._view, self.serving, self._delays_s)
+        live = LiveEpoch(self.ring, plan, self._view, serving=self.serving, delays_s=self._report_delays_s)
+        self._live = live
         async with trio.open_nursery() as nursery:
             outcome = await self._deploy_and_serve(live, spec, downloaded, nursery)
             crash = await self._crash_of(live, outcome)
             if isinstance(outcome, Loss) and crash is None:
                 recovery = Recovery(
-                    self.ring.counter + 1, outcome.reason, tuple(sorted(outcome.sites)), live.detection()
+                    epoch=self.ring.counter + 1,
+                    failed=outcome.reason,
+                    lost=tuple(sorted(outcome.sites)),
+                    noticed=live.detection(),
                 )
                 self.ring.recovery_log.begin(plan, recovery, trio.current_time())
                 outcome = replace(outcome, is_external=await self._is_external(live, outcome))
@@ -215,7 +259,8 @@ class RingRunner:
             nursery.cancel_scope.cancel()
         if isinstance(outcome, PlannedEnd):
             self._losses.note_planned_end(live.served_s)
-        verdict, fallback = LossVerdict(), None
+        verdict = LossVerdict()
+        fallback = None
         if isinstance(outcome, Loss) and crash is not None:
             verdict, fallback = await self._count_crash(crash, outcome, live, spec)
         elif isinstance(outcome, Loss):
@@ -230,7 +275,7 @@ class RingRunner:
             computed=self.serving.computed(),
             was_ready=live.was_ready,
             may_wait=self._may_wait,
-            is_desired=self._persists,
+            is_desired=self._outlasts_errors,
             lost_sites=self._losses.sites(trio.current_time()),
             verdict=verdict,
             crashed=crash is not None,
@@ -263,17 +308,22 @@ class RingRunner:
             case WaitForCapacity(error) | RetryLater(error) | FailJob(error):  # only `MainRing` waits
                 raise error
 
+    # ---------------------------------------------------------------- choosing a plan
+
     async def _choose_plan(self, spec: EpochSpec) -> tuple[Plan, EpochSpec]:
         """Choose the next epoch's plan, and wait for one if the ring may. Raises PlanError and TopologyError.
 
-        Also returns `spec`, without its plan and holdings if that plan could not be used.
+        Returns the plan and the spec to deploy it with. That is `spec`, but without its plan and its holdings if that
+        plan could not be used.
         """
-        # Two requests may load models at once. The winner can be evicted when it has answered.
-        patient_until = trio.current_time() + (FINISH_S if self.ring.is_requested else 0.0)
+        # Two requests may start two models that race for the same memory. The loser keeps trying for a while, because
+        # it can evict the winner once that has answered.
+        retry_until = trio.current_time() + (FINISH_S if self.ring.is_requested else 0.0)
         while True:
-            former, parked = self.ring.plan, None
-            if spec.plan is not None and self._excluded(spec.plan):  # a stored or parked plan, or its standbys
-                spec = EpochSpec()
+            former = self.ring.plan
+            plan_to_try = None
+            if spec.plan is not None and self._excluded_sites(spec.plan):
+                spec = EpochSpec()  # the plan was made before one of its sites was excluded
             self.ring.is_failing_over &= spec.plan is not None
             try:
                 plan = spec.plan or await self._new_plan()
@@ -286,38 +336,38 @@ class RingRunner:
                         plan = self.planning.compromised(plan, last_loss, has_served=recovers)
                     return plan, spec
             except (PlanError, TopologyError) as error:
-                if (waited := await self._wait_for_plan(error)) is not None:
-                    parked = waited.plan
+                if (next_attempt := await self._wait_for_plan(error)) is not None:
+                    plan_to_try = next_attempt.plan
                 elif former is None:
                     raise
-                elif self.planning.outraced and (not self.ring.waiting or trio.current_time() < patient_until):
+                elif self.planning.outraced and (not self.ring.waiting or trio.current_time() < retry_until):
                     await self._back_out_of_race(former)
                 elif self._may_retry_first_plan():
                     await trio.sleep(self._losses.note_no_plan())
                     return former, replace(spec, plan=None, holdings=None)
                 else:
                     raise
-            spec = replace(spec, plan=parked, holdings=None)
+            spec = replace(spec, plan=plan_to_try, holdings=None)
 
-    def _excluded(self, plan: Plan) -> dict[str, str]:
-        """The sites of a plan and of its standbys that the constraints forbid by now: see `to_leave`."""
+    def _excluded_sites(self, plan: Plan) -> dict[str, str]:
+        """Return the sites of a plan and its standbys that the constraints now forbid, each with the reason."""
         if not is_confined(self.ring.wanted):
             return {}
-        sites = {*plan.sites, *(each.site for each in plan.standbys)}
+        sites = {*plan.sites, *(standby.site for standby in plan.standbys)}
         return to_leave(sites, self._view.recent(), self.ring.wanted, self._view.trusts)
 
-    async def _leave_excluded(self, live: LiveEpoch) -> None:
-        """End the epoch as if a site were lost once it is excluded. A migration would go on using the site."""
+    async def _watch_excluded_sites(self, live: LiveEpoch) -> None:
+        """Declare a site lost as soon as the constraints forbid it, because a migration would go on using it."""
         while is_confined(self.ring.wanted):
             await trio.sleep(LOOK_S)
-            for site, what in self._excluded(self.ring.standbys.with_mirrors(live.plan)).items():
-                live.declare_lost(site, f"{site} is {what}")
+            for site, reason in self._excluded_sites(self.ring.standbys.with_mirrors(live.plan)).items():
+                live.declare_lost(site, f"{site} is {reason}")
 
     async def _back_out_of_race(self, former: Plan) -> None:
-        """After losing a race for memory, release the workers and let gossip catch up before planning again.
+        """Release the workers after another job has taken their memory first, and let gossip catch up.
 
-        For jobs that may not wait. Two jobs may each hold part of what the other needs; backing off lets one get it
-        all.
+        This is for jobs that may not wait for capacity. Two jobs may each hold a part of what the other needs. They
+        pause for different times, so that one of them gets it all.
         """
         await self.release_workers(former)
         self.ring.set_waiting(f"memory at {device_of(self.planning.outraced)}, which another job took first")
@@ -330,8 +380,8 @@ class RingRunner:
         For example, some peers may still know a site that has just rejoined by its former key.
         """
         lost = self._losses.sites(trio.current_time())
-        may = not self.ring.has_served and not self._losses.last_attempt
-        return may and bool(lost) and all(self._view.alive(site) for site in lost)
+        has_attempts_left = not self.ring.has_served and not self._losses.last_attempt
+        return has_attempts_left and bool(lost) and all(self._view.alive(site) for site in lost)
 
     async def _admit_first(self, plan: Plan) -> tuple[Plan, LoadProgress | None]:
         """Complete the ring's first plan with a draft model, and check it.
@@ -339,25 +389,30 @@ class RingRunner:
         Returns the plan, and the progress of the download if there was one. Raises MeshError.
         """
         plan = await self.planning.on_measured_links(self.model, plan)
-        info, drafted = await self.planning.drafted(self.model, plan)
+        info_with_draft, plan_with_draft = await self.planning.drafted(self.model, plan)
         try:
-            self._admit(drafted)
+            self._admit(plan_with_draft)
         except QuotaExceeded:  # the model alone may fit
             plan = await self.planning.without_head(self.model, plan, "its user's memory quota has no room for it")
             self._admit(plan)
         else:
-            self.info, plan = info, drafted
+            self.info = info_with_draft
+            plan = plan_with_draft
         return plan, None
+
+    # ---------------------------------------------------------------- deploying and serving
 
     async def _begin_epoch(self, plan: Plan, spec: EpochSpec, downloaded: LoadProgress | None) -> None:
         """Evict the jobs that `plan` displaces, publish the new epoch, and end the workers that it does not use."""
-        ring, former = self.ring, self.ring.plan
+        ring = self.ring
+        former = self.ring.plan
         ring.recovery_log.planned(plan, trio.current_time())
         claimant = ring.claimant(Purpose.RECOVERY if self.ring.has_served else Purpose.START)
-        answering = await evict_for(self._view, claimant, plan.displaces)
-        # Workers that stay would go on sending to a site that the job has to leave.
+        still_answering = await evict_for(self._view, claimant, plan.displaces)
+        # The former workers may stay while the new plan fetches its weights, in case a lost site returns first (see
+        # `race`). They must not if one of their sites is excluded, since they would go on sending to it.
         may_stay = former is not None and not (
-            spec.holdings or spec.restart_worker or answering or self._excluded(former)
+            spec.holdings or spec.restart_worker or still_answering or self._excluded_sites(former)
         )
         ring.parked_plan = former if may_stay and self._race.keeps_workers(plan) else None
         ring.begin_epoch(plan)
@@ -369,17 +424,17 @@ class RingRunner:
         if ring.parked_plan is None:
             await self.release_workers(former, plan, restart=spec.restart_worker)
         ring.recovery_log.step("released", trio.current_time())
-        if answering and claimant.purpose is Purpose.START:
-            await evict_when_idle(self._view, ring, answering, self._changed)
+        if still_answering and claimant.purpose is Purpose.START:
+            await evict_when_idle(self._view, ring, still_answering, self._changed)
 
     async def _deploy_and_serve(
         self, live: LiveEpoch, spec: EpochSpec, downloaded: LoadProgress | None, nursery: trio.Nursery
     ) -> EpochOutcome:
         """Bring the epoch's ring up, and serve until the epoch ends. Its tasks run in `nursery`."""
-        began = trio.current_time()
-        routes = Routes(self._view, self._detours.kept(began), self.ring.dials)
+        began_at = trio.current_time()
+        routes = Routes(self._view, self._detours.kept(began_at), self.ring.dials)
         nursery.start_soon(live.listen, nursery)
-        nursery.start_soon(self._leave_excluded, live)
+        nursery.start_soon(self._watch_excluded_sites, live)
         if live.plan.elastic is not None:
             nursery.start_soon(self._maintenance.resize_caches, live)
         if not spec.holdings:
@@ -396,7 +451,7 @@ class RingRunner:
         self._losses.note_served()
         self._race.note_served(live.plan)
         self.planning.note_deployment(None)
-        self._note_served(trio.current_time() - began)
+        self._note_served(trio.current_time() - began_at)
         self._transition(JobState.READY)
         self.ring.recovery_log.served()
         nursery.start_soon(self.serving.serve_epoch, live.suspect)
@@ -408,8 +463,13 @@ class RingRunner:
     async def _deploy(
         self, live: LiveEpoch, spec: EpochSpec, routes: Routes, progress: LoadProgress | None
     ) -> Deployment:
-        """Deploy an epoch's plan, after fetching its weights if former workers stay for that. Raises ShardFailed."""
-        ring, plan = self.ring, live.plan
+        """Deploy an epoch's plan. Raises ShardFailed.
+
+        If the former plan's workers were kept, the new weights are fetched to disk first, and only then do those
+        workers make room.
+        """
+        ring = self.ring
+        plan = live.plan
         if (former := ring.parked_plan) is not None:
             progress = LoadProgress(ring.owner, weight_sizes(plan), trio.current_time)
             try:
@@ -422,11 +482,13 @@ class RingRunner:
             await self.release_workers(former, plan)
         return await deploy(live, spec, routes, draft=assigned(self.model, plan, ring), downloaded=progress)
 
+    # ---------------------------------------------------------------- after a failure
+
     async def _diagnose(self, failure: ShardFailed, live: LiveEpoch, spec: EpochSpec) -> EpochOutcome:
         """Decide why a shard failed to start, and return that as the epoch's outcome.
 
-        The outcome is a plan with smaller KV caches or without its draft model, outdated worker reports, or a failed
-        deployment.
+        The outcome is a `PlanChange` if smaller KV caches or dropping the draft model may help. It is `StaleHoldings`
+        if a fast failover was refused although the shard's site answers. Otherwise it is a `DeployFailure`.
         """
         if is_device_fault(failure.error):
             self.ring.feedback.note_refusal(failure.worker, failure.error)
@@ -437,13 +499,13 @@ class RingRunner:
         if spec.holdings and not unreachable:
             logger.info("job %s asks its workers what they hold: %s", self.ring.id, failure)
             return StaleHoldings(failure)
-        if not unreachable and (plain := await self.planning.without_failed_draft(self.model, live.plan, failure)):
+        if not unreachable and (undrafted := await self.planning.without_failed_draft(self.model, live.plan, failure)):
             self.info = replace(self.model, draft=None)
-            return PlanChange(plain)
+            return PlanChange(undrafted)
         return DeployFailure(failure, unreachable, suspects_requests=live.broke_under_requests and not unreachable)
 
     async def _crash_of(self, live: LiveEpoch, outcome: EpochOutcome) -> Crash | None:
-        """The crash that ended an epoch, if one did: see `mesh.daemon.owner.crashes`."""
+        """Return the crash that ended an epoch, or None if it ended in another way. See `crashes`."""
         crashes = self.ring.crashes
         if live.has_answered:
             crashes.note_answer(self.ring.id, live.plan)
@@ -454,7 +516,10 @@ class RingRunner:
         return death if death and crashes.counts(death, live.plan, is_loading=live.is_loading) else None
 
     async def _is_external(self, live: LiveEpoch, loss: Loss) -> bool:
-        """Whether a loss spares the suspected requests. Finding that out can take a second, so it needs a suspect."""
+        """Whether a loss had an outside cause, and so does not count against requests that may be breaking the ring.
+
+        Finding that out can take a second, so the answer is simply False unless some request is under suspicion.
+        """
         has_suspect = any(request.breaks >= SUSPECT_BREAKS for request in self.serving.live)
         if not has_suspect or loss.sites or self._losses.is_nearly_exhausted:
             return False
@@ -463,82 +528,98 @@ class RingRunner:
     async def _count_crash(
         self, crash: Crash, loss: Loss, live: LiveEpoch, spec: EpochSpec
     ) -> tuple[LossVerdict, Plan | None]:
-        """Count a crash. If it repeats, also returns a plan without its suspect, where there is one."""
-        ring, crashes = self.ring, self.ring.crashes
+        """Count a crash, and return the verdict and a fallback plan.
+
+        There is a fallback only if the crash has repeated, and a plan exists without its suspected cause.
+        """
+        ring = self.ring
+        crashes = self.ring.crashes
         self._is_interrupted = False
         self._transition(JobState.RECOVERING if self.ring.has_served else ring.state)
         if not crashes.repeats(ring.id, crash):
             return self._count_loss(loss, spec), None
-        if plan := await self.planning.without_suspect(self.model, live.plan, crash, has_served=self.ring.has_served):
+        if fallback := await self.planning.without_suspect(self.model, live.plan, crash, has_served=ring.has_served):
             self.serving.acquit()
             self.serving.lost(loss.reason, blameless=True)
             self._losses.note_fallback()
             await self.release_workers(ring.plan)  # the survivors were loaded with the suspect
-            return LossVerdict(), plan
+            return LossVerdict(), fallback
         if crash.is_external:  # the memory may come free
             return self._count_loss(loss, spec), None
-        line = crashes.dead_end(crash, live.plan, ring.wanted)
+        explanation = crashes.dead_end(crash, live.plan, ring.wanted)
         if live.is_loading:
             crashes.pardon(ring.id)
-            return LossVerdict(fatal=ShardFailed("", WorkerError(line))), None
+            return LossVerdict(fatal=ShardFailed("", WorkerError(explanation))), None
         # One request may be the cause after all, so the requests get the error, and the job stays.
-        verdict = self._count_loss(RingLoss(line), spec)
+        verdict = self._count_loss(RingLoss(explanation), spec)
         if all(request.finished for request in self.serving.live):
             crashes.pardon(ring.id)
         return verdict, None
 
     def _count_loss(self, loss: Loss, spec: EpochSpec) -> LossVerdict:
-        """Count a ring's failure against the sites, requests or network paths that may have caused it."""
+        """Count a ring's failure against the sites, requests or network paths that may have caused it.
+
+        The verdict says how long to pause, or that this was one loss too many. A loss is *excused* if its likely
+        cause has just been removed.
+        """
         without = f" without {', '.join(sorted(loss.sites))}" if loss.sites else ""
         logger.warning("job %s continues%s: %s", self.ring.id, without, loss.reason)
         now = trio.current_time()
-        if isinstance(loss, RingLoss):
-            if not loss.blameless and self.ring.plan is not None:
-                self.planning.drafts.note_break(self.model, self.ring.plan)
-            ended = self.serving.lost(loss.reason, blameless=loss.blameless, is_external=loss.is_external)
-            return self._losses.note(loss, now, excused=ended > 0)
-        error, has_progressed = loss.shard.error, self.ring.fetched_in == self.ring.counter
+        if isinstance(loss, DeployFailure):
+            return self._count_deploy_failure(loss, spec, now)
+        if not loss.blameless and self.ring.plan is not None:
+            self.planning.drafts.note_break(self.model, self.ring.plan)
+        ended_requests = self.serving.lost(loss.reason, blameless=loss.blameless, is_external=loss.is_external)
+        return self._losses.note(loss, now, excused=ended_requests > 0)
+
+    def _count_deploy_failure(self, loss: DeployFailure, spec: EpochSpec, now: float) -> LossVerdict:
+        """Do the work of `_count_loss` for an epoch that never came to serve."""
+        error = loss.shard.error
+        has_progressed = self.ring.fetched_in == self.ring.counter
         is_dropout = has_progressed and isinstance(error, PeerUnreachable | DeadlineExceeded)
         self._is_interrupted = is_dropout or bool(self.ring.fetched_in and (loss.sites or is_without_source(error)))
         if self._is_interrupted and has_progressed:
-            self._losses.note_wait()  # an attempt that has made progress is no failure
+            self._losses.note_wait()  # an attempt that has fetched weights does not count as a failure
         self.planning.note_deployment(loss.shard)
-        self.ring.dials.clear()  # a site that could connect when this worked may not any more
+        self.ring.dials.clear()  # a site that could open connections before may not be able to any more
         if spec.move is not None and not loss.sites:
             self._detours.failed(spec.move, now)
-        excused = (
-            loss.suspects_requests and self.serving.lost(loss.reason, blameless=False, is_external=loss.is_external) > 0
-        )
-        excused = excused or is_device_fault(loss.shard.error)  # the next plan is without that device
-        return self._losses.note(loss, now, excused=excused, persists=self._persists)
+        ended_requests = 0
+        if loss.suspects_requests:
+            ended_requests = self.serving.lost(loss.reason, blameless=False, is_external=loss.is_external)
+        excused = ended_requests > 0 or is_device_fault(error)  # the next plan leaves a faulty device out
+        return self._losses.note(loss, now, excused=excused, persists=self._outlasts_errors)
 
     async def _publish_when_recovered(self) -> None:
         await wait_recovered(self.ring)
         self._changed()
 
     async def release_workers(self, former: Plan | None, following: Plan | None = None, *, restart: str = "") -> None:
-        """End the workers of the plan `former` that the plan `following` does not use.
+        """End the workers of the plan `former` that the plan `following` does not use, and the worker `restart`.
 
-        Does not wait for the sites that the new plan drops.
+        This waits up to `PING_DEADLINE_S` for the sites of `following`, which need the memory. The sites that it drops
+        are told in the background, since they may be slow. Without `following`, it waits for all sites. Lost sites are
+        never called.
         """
         if former is None:
             return
-        lost = self._losses.sites(trio.current_time())
+        skipped = self._losses.sites(trio.current_time())
         if (standbys := self.ring.standbys).mirrors:
-            former, following = standbys.with_mirrors(former), following and standbys.with_mirrors(following)
-            kept = (each for each in standbys.mirrors if following and each.standby_in(following))
+            former = standbys.with_mirrors(former)
+            following = following and standbys.with_mirrors(following)
+            kept = (mirror for mirror in standbys.mirrors if following and mirror.standby_in(following))
             self.ring.set_standbys(standbys.mirrored(kept))
-        if self.serving.handed_over:  # workers elsewhere go on
-            others = {shard.site for shard in former.shards} | {standby.site for standby in former.standbys}
-            lost |= others - {self.ring.owner}
-        ending = partial(
+        if self.serving.handed_over:  # the workers at other sites go on under the next owner
+            all_sites = {shard.site for shard in former.shards} | {standby.site for standby in former.standbys}
+            skipped |= all_sites - {self.ring.owner}
+        release_at_sites = partial(
             release, self._view, former, following, job=self.ring.id, epoch=self.ring.epoch, restart=restart
         )
         if following is not None:
-            self._spawn(partial(ending, lost=lost.union(following.sites)))
-            lost |= set(former.sites) - set(following.sites)
+            self._spawn(partial(release_at_sites, lost=skipped.union(following.sites)))
+            skipped |= set(former.sites) - set(following.sites)
         with trio.move_on_after(PING_DEADLINE_S, shield=True):
-            await ending(lost=lost)
+            await release_at_sites(lost=skipped)
 
     def _transition(self, state: JobState) -> None:
         self.ring.transition(state)

@@ -228,7 +228,7 @@ class SpareCopies:
         before, self._job.survival = self._job.survival, survival
         if (before and before.line) != (survival and survival.line):
             self._job.notify()
-            self._context.on_change()
+            self._context.control.on_change()
 
 
 def _sharing(snapshot: Snapshot) -> set[str]:

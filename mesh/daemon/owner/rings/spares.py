@@ -71,12 +71,12 @@ class Spares:
         """Let the standbys of the plan start."""
         self._failed_at = {each.key: -math.inf for each in self._live.plan.standbys}
         self._ring.set_standbys(self._ring.standbys.planned(self._failed_at.keys()))
-        self._context.reconcile()
+        self._context.control.reconcile()
 
     def allow_mirrors(self) -> None:
         """Let automatic mirrors start, and those of the epoch before go on."""
         self._has_mirrors = True
-        self._context.reconcile()
+        self._context.control.reconcile()
 
     async def yield_to(self, following: Plan) -> None:
         """End, for the rest of the epoch, the spares that are in the way of a migration to `following`.
@@ -177,7 +177,7 @@ class Spares:
         dropped = mirrors.pop(worker)
         self._cancel(worker)
         self._ring.set_standbys(state.mirrored(mirrors.values()))
-        self._context.on_change()
+        self._context.control.on_change()
         return dropped.offer.standby
 
     async def _release(self, standby: Standby) -> None:
@@ -225,4 +225,4 @@ class Spares:
                 self._history.needed_at[offer.standby.key] = trio.current_time()
                 placed = PlacedMirror(offer, plan.stages[offer.standby.stage])
                 ring.set_standbys(ring.standbys.mirrored((*ring.standbys.mirrors, placed)))
-        context.reconcile()
+        context.control.reconcile()
