@@ -76,12 +76,13 @@ class Disks:
         ends = self._embedding_bytes * (0 in layers), self._head_bytes * (self.model.layers - 1 in layers)
         return len(layers) * self.layer_bytes + (max(ends) if self.model.tied_embeddings else sum(ends))
 
-    def share(self, stage: Stage, shard: Shard) -> float:
-        """The part of a stage's weights that one of its shards holds."""
+    def shares(self, stage: Stage) -> dict[str, float]:
+        """The part of a stage's weights that each of its shards holds, by the shard's key."""
         if len(stage.shards) == 1:
-            return 1.0
+            return {stage.rank0.key: 1.0}
         sizes = {each.key: spanned_bytes(self.model, each.spans(self.model)) for each in stage.shards}
-        return sizes[shard.key] / max(1, sum(sizes.values()))
+        total_bytes = max(1, sum(sizes.values()))
+        return {key: size_bytes / total_bytes for key, size_bytes in sizes.items()}
 
     def lacking_bytes(self, site: str, layers: Iterable[int]) -> float:
         """The bytes that a site's disk lacks of these layers."""
@@ -101,8 +102,10 @@ class Disks:
         """
         wanted: dict[str, dict[int, float]] = defaultdict(lambda: defaultdict(float))
         for stage in stages:
-            for shard in (each for each in stage.shards if only is None or each.site in only):
-                share = self.share(stage, shard)
+            shards = [shard for shard in stage.shards if only is None or shard.site in only]
+            share_of = self.shares(stage) if shards else {}
+            for shard in shards:
+                share = share_of[shard.key]
                 for layer in set(range(stage.start, stage.end)).difference(self.layers.get(shard.site, ())):
                     wanted[shard.site][layer] += share
         lacking: dict[str, int] = {}

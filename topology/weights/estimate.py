@@ -73,8 +73,10 @@ def time_to_serve(
         new = new_layers(before, stage.start, stage.end, narrows=not stage.rank0.backend)
         prefills_s.append(len(new) * layer_prefill_s(stage) if new else 0.0)
         unread = [layer for layer in new if before is None or not before.start <= layer < before.end]
-        for shard in stage.shards if unread else ():
-            read_bytes[shard.site] += disks.size_bytes(unread) * disks.share(stage, shard)
+        if unread:
+            shares = disks.shares(stage)
+            for shard in stage.shards:
+                read_bytes[shard.site] += disks.size_bytes(unread) * shares[shard.key]
     *others_s, busiest_s = sorted(prefills_s)
     return Estimate(
         wake_s,

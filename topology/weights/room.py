@@ -64,14 +64,14 @@ def _excess_bytes(snapshot: Snapshot, plan: Plan) -> dict[str, int]:
 def _reduced(site: Site, plan: Plan, excess_bytes: int, disks: Disks) -> Site:
     """The site with the memory that `plan` takes there, less that of the layers for which its disk has no room."""
     own = [(stage, shard) for stage in plan.stages for shard in stage.shards if shard.site == site.name]
-    layers = sum((stage.end - stage.start) * disks.share(stage, shard) for stage, shard in own)
+    layers = sum((stage.end - stage.start) * disks.shares(stage)[shard.key] for stage, shard in own)
     # Memory that does not shrink with the layers stays, so that the site gives up no more of them than it has to.
     share = min(1.0, math.ceil(excess_bytes / disks.layer_bytes) / layers) if own else 1.0
     free_bytes = {
         each.name: plan.memory_bytes.get(f"{site.name}/{each.name}", 0) * (share < 1) for each in site.devices
     }
     for stage, shard in own:
-        layer_bytes = (plan.model.format(shard.held) or plan.model).layer_bytes * disks.share(stage, shard)
+        layer_bytes = (plan.model.format(shard.held) or plan.model).layer_bytes * disks.shares(stage)[shard.key]
         free_bytes[device_of(shard.device)] -= math.ceil(share * (stage.end - stage.start) * layer_bytes)
     devices = (replace(each, free_bytes=max(0, free_bytes[each.name]), reserve=0.0) for each in site.devices)
     return replace(site, devices=tuple(devices))
