@@ -51,7 +51,11 @@ def capabilities(config: PeerConfig, devices: list[LocalDevice]) -> dict[str, An
     """Build the site's gossip entry "capabilities": its region, devices, listed models and transport settings."""
     rtts_s = [local.local_rtt_s for local in devices if local.local_rtt_s is not None]
     between = {"local_rtt_s": max(rtts_s)} if rtts_s else {}
-    entries = device_entries([local.device for local in devices], [processor_name(local.model) for local in devices])
+    entries = device_entries(
+        [local.device for local in devices],
+        processors=[processor_name(local.model) for local in devices],
+        threads=[local.threads for local in devices],
+    )
     entry = {"region": config.region, "devices": entries, "relays": config.relay_mbps > 0}
     entry["ggml_shards"] = True  # or peers of 0.3 take this site for one of 0.2
     entry["relay_bandwidth"] = config.relay_mbps * 1e6 / 8

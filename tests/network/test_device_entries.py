@@ -5,11 +5,12 @@ from dataclasses import replace
 
 import pytest
 
-from mesh.daemon.network.device_entries import GROUPED_BYTES, device_entries, each_device
+from mesh.daemon.network.device_entries import GROUPED_BYTES, cpu_makes, device_entries, each_device
 from mesh.devices.spec import parse_specs
 from mesh.errors import ConfigError
 from mesh.gossip.state.values import pack_value, unpack_value
-from topology.snapshot import Decoding, Device, device_from
+from topology.replan.alike import borrow_calibrations
+from topology.snapshot import Decoding, Device, Site, device_from
 
 DTYPES = ("float32", "bfloat16", "float16")
 
@@ -57,3 +58,16 @@ def test_more_devices_are_refused_with_the_limit():
         parse_specs(["cpu"] * 257)
     with pytest.raises(ValueError, match="0 to 256 devices"):
         each_device([{"name": "a", "alike": ["b"] * 256}])
+
+
+def test_an_uncalibrated_cpu_is_planned_like_a_calibrated_one_of_its_make():
+    cpus = [("Xeon", 4, 4e9), ("Xeon", 4, 12e9), ("Xeon", 8, 20e9), ("EPYC", 4, 15e9)]
+    sites = []
+    makes = {}
+    for name, (processor, threads, bandwidth) in zip("abcd", cpus, strict=True):
+        decoding = {"ggml q4_k": Decoding(0.0, 0.0, bandwidth)}
+        device = Device("cpu0", "cpu", "intel", 1, 1, {}, decoding=decoding, preliminary=name != "a")
+        sites.append(Site(name, "", (device,)))
+        makes[name] = cpu_makes(device_entries([device], [processor], [threads]))
+    planned = [site.devices[0].decoding["ggml q4_k"].bandwidth for site in borrow_calibrations(sites, makes)]
+    assert planned == [4e9, 4e9, 20e9, 15e9]

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import replace
 from statistics import median, median_low
 from typing import Final
 
-from topology.snapshot import Decoding, Device, Snapshot
+from topology.snapshot import Decoding, Device, Site, Snapshot
 
 #: The factor by which the measurements of equal devices may differ: first estimates, and calibrations of CPUs, which
 #: share their machine with other programs. Calibrated accelerators keep their own figures.
@@ -37,6 +37,34 @@ def levelled(snapshot: Snapshot) -> Snapshot:
         for site in snapshot.sites
     )
     return replace(snapshot, sites=tuple(sites)) if level else snapshot
+
+
+def borrow_calibrations(sites: Sequence[Site], makes: Mapping[str, Mapping[str, Hashable]]) -> list[Site]:
+    """Give each uncalibrated device the speeds of a calibrated one of the same make. `makes` is by site and device.
+
+    A first estimate can be three times too fast, and only idle sites calibrate. So a spare would look slower than its
+    busy twin, and hardly better once that has slowed.
+    """
+    calibrated: dict[Hashable, list[Device]] = {}
+    for site in sites:
+        for device in site.devices:
+            if not device.preliminary and device.name in makes[site.name]:
+                calibrated.setdefault(makes[site.name][device.name], []).append(device)
+
+    def borrowed(site: Site, device: Device) -> Device:
+        twins = calibrated.get(makes[site.name].get(device.name))
+        if not device.preliminary or not twins:
+            return device
+        twin = sorted(twins, key=lambda other: other.memory_bandwidth)[(len(twins) - 1) // 2]
+        # The keys tell which backends a site has.
+        return replace(
+            device,
+            flops={name: twin.flops.get(name, own) for name, own in device.flops.items()},
+            memory_bandwidth=twin.memory_bandwidth,
+            decoding={name: twin.decoding.get(name, own) for name, own in device.decoding.items()},
+        )
+
+    return [replace(site, devices=tuple(borrowed(site, device) for device in site.devices)) for site in sites]
 
 
 def _are_alike(one: Device, other: Device) -> bool:

@@ -276,7 +276,7 @@ def disk(data_dir: Path) -> Finding:
 
 def devices(rows: Sequence[Mapping[str, Any]]) -> Finding:
     """List this site's devices, and flag those that run slower than their calibration."""
-    slow = [row["name"] for row in rows if (row.get("slowdown") or 1.0) > 1.5]
+    slow = [row["name"] for row in rows if (row.get("slowdown") or 1.0) > 1.0]
     found = ", ".join(f"{row['name']} ({row['vendor']} {row['kind']})" for row in rows)
     if slow:
         advice = "see what else computes here"

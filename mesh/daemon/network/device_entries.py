@@ -24,14 +24,18 @@ FACTORS: Final = (1.05, 1.1, 1.25, 1.5, 2.0, 4.0, math.inf)
 _OPTIONAL: Final = ("launch_s", "shared_memory", "host", "quantised_cache", "whole_models", "no_adapters")
 
 
-def device_entries(devices: Sequence[Device], processors: Sequence[str] = ()) -> list[dict[str, Any]]:
+def device_entries(
+    devices: Sequence[Device], processors: Sequence[str] = (), threads: Sequence[int] = ()
+) -> list[dict[str, Any]]:
     """Serialise a site's devices for gossip. If they are too many or too large to list, similar devices are grouped.
 
-    `processors` are the devices' product names, in the same order.
+    `processors` are the devices' product names, and `threads` their workers' threads, in the same order.
     """
     entries = [asdict(device, dict_factory=_without_unset) for device in devices]
     for entry, processor in zip(entries, processors, strict=False):
         entry.update({"processor": processor} if processor else {})
+    for entry, count in zip(entries, threads, strict=False):
+        entry.update({"threads": count} if entry["kind"] == "cpu" and "processor" in entry else {})
     if len(entries) <= LISTED_DEVICES and len(codec.encode(entries)) <= LISTED_BYTES:
         return entries
     for factor in FACTORS:
@@ -53,6 +57,15 @@ def each_device(entries: Any) -> list[Mapping[str, Any]]:
     if not 0 <= count <= MAX_SITE_DEVICES:
         raise ValueError(f"a site has 0 to {MAX_SITE_DEVICES} devices")
     return [{**each, "name": name} for each in entries for name in (each["name"], *each.get("alike", ()))]
+
+
+def cpu_makes(entries: Any) -> dict[str, tuple[str, int]]:
+    """The processor and the threads of each CPU whose entry has them. Raises as `each_device`."""
+    return {
+        entry["name"]: (entry["processor"], entry["threads"])
+        for entry in each_device(entries)
+        if isinstance(entry.get("processor"), str) and isinstance(entry.get("threads"), int)
+    }
 
 
 def _grouped(entries: Sequence[dict[str, Any]], factor: float) -> list[dict[str, Any]]:

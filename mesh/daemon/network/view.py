@@ -21,6 +21,7 @@ from mesh.daemon.jobs.memory import LOWEST, Claim
 from mesh.daemon.jobs.peers import PeerCalls, ProgressListener
 from mesh.daemon.jobs.sleepers import NoSleepers, SleepingSites
 from mesh.daemon.network.calls import RemotePeer
+from mesh.daemon.network.device_entries import cpu_makes
 from mesh.daemon.network.nat.paths import (
     PATHS,
     PairPath,
@@ -45,6 +46,7 @@ from mesh.version import RELEASE_KEY, THIS_RELEASE, Release
 from topology.explain.eviction import RunningJob
 from topology.network.eligible import SiteLabels
 from topology.network.relays import relays
+from topology.replan.alike import borrow_calibrations
 from topology.snapshot import Link, Site, Snapshot
 
 logger = logging.getLogger(__name__)
@@ -135,6 +137,7 @@ class MeshView:
         self._read_links = LastResult(_direct_links)
         self._best_relays = LastResult(relays)
         self._with_relays = LastResult(_with_relays)
+        self._with_borrowed = LastResult(_with_borrowed_calibrations)
         self._snapshot_of = LastResult(Snapshot)
 
     def snapshot(self) -> Snapshot:
@@ -164,13 +167,14 @@ class MeshView:
         loads = {**loads, **{site: {"drained": True} for site in self.sleepers.asleep()}}
         self._site_readers = {name: self._site_readers.get(name) or LastResult(read_site) for name in present}
         sites = []
-        for name, entry in self._gossip.entries("capabilities").items():
+        capabilities = dict(self._gossip.entries("capabilities"))
+        for name, entry in capabilities.items():
             if (reader := self._site_readers.get(name)) is not None:
                 try:
                     sites.append(reader(name, entry, loads.get(name), weights.get(name), trusted=self.trusts(name)))
                 except MALFORMED as error:
                     self._left_out(name, "capabilities", error)
-        return sites
+        return self._with_borrowed(sites, capabilities)
 
     def _choose_relays(
         self,
@@ -538,3 +542,9 @@ def _with_relays(links: tuple[Link, ...], chosen: Mapping[tuple[str, str], str])
     """The links, each with the relay that is chosen for its pair."""
     by_ends = {ends: via for pair, via in chosen.items() for ends in (pair, pair[::-1])}
     return tuple(replace(link, via=via) if (via := by_ends.get((link.source, link.target))) else link for link in links)
+
+
+def _with_borrowed_calibrations(sites: list[Site], capabilities: Mapping[str, Any]) -> list[Site]:
+    if len({device.preliminary for site in sites for device in site.devices}) < 2:
+        return sites
+    return borrow_calibrations(sites, {site.name: cpu_makes(capabilities[site.name]["devices"]) for site in sites})
