@@ -21,7 +21,7 @@ def test_liars_who_vouch_for_a_dead_site_are_not_believed():
     assert not attack(1, ("vouches",), liars=3)[1]
 
 
-@pytest.mark.parametrize(("check", "name"), [("holds", "accuses"), ("answered", "vouches")])
+@pytest.mark.parametrize(("check", "name"), [("holds", "accuses"), ("verify_ack", "vouches")])
 def test_a_mesh_that_believes_everybody_is_found_out(check, name, monkeypatch):
     monkeypatch.setattr(Proofs, check, lambda self, *said: True)
     assert attack(1, (name,))[1]
