@@ -42,6 +42,12 @@ _LEADING: Final = {
     },
     "simulations": {"Drills": "read_scenario build_scenario run_drill DrillReport"},
 }
+#: By package, the module with the types of the dictionaries that its calls return.
+_DICTIONARIES: Final = {
+    "mesh": "protocol.documents",
+    "topology": "dictionaries",
+    "simulations": "rehearsal.dictionaries",
+}
 
 
 def page(package: str) -> str:
@@ -95,10 +101,10 @@ def _chapters(package: str) -> dict[str, list[str]]:
             chapters["Errors" if issubclass(value, Exception) else "Classes"].append(name)
         else:
             chapters["Functions" if inspect.isfunction(value) else "Constants"].append(name)
-    if package == "mesh":
-        _, tree = _source("mesh.protocol.documents")
+    if package in _DICTIONARIES:
+        _, tree = _source(f"{package}.{_DICTIONARIES[package]}")
         names = [node.name for node in tree.body if isinstance(node, ast.ClassDef) and _is_public(node.name)]
-        chapters["Dictionaries"] = [f"protocol.documents.{name}" for name in sorted(names)]
+        chapters["Dictionaries"] = [f"{_DICTIONARIES[package]}.{name}" for name in sorted(names)]
     return {title: [f"{package}.{name}" for name in names] for title, names in chapters.items() if names}
 
 

@@ -49,10 +49,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from topology import checks
 from topology.checks import Check, nearest
+from topology.dictionaries import ConstraintsDict
 from topology.errors import ConstraintError
 from topology.model import DTYPE_BYTES, GGML, JAX, QUANTISED_CACHE
 
@@ -207,7 +208,7 @@ class Constraints:
             given.setdefault("auto_mirror", False)
         return cls(**given)
 
-    def to_dict(self) -> dict[str, Any]:
+    def to_dict(self) -> ConstraintsDict:
         """The constraints as a JSON document, without those at their default: the inverse of `parse`.
 
         Returns:
@@ -220,7 +221,7 @@ class Constraints:
                 document[f.name] = list(value) if isinstance(value, tuple) else value
         if not self.mirror and document.pop("auto_mirror", None) is False:
             document["mirror"] = False  # the key that clients of 0.1.0 know too
-        return document
+        return cast(ConstraintsDict, document)
 
     @property
     def effective_objective(self) -> str:

@@ -11,9 +11,10 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import lru_cache
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from topology.compat import split_formats, whole_formats
+from topology.dictionaries import ModelSpecDict
 from topology.documents import read_document
 
 #: Bytes of one element, by torch's dtype name.
@@ -580,7 +581,7 @@ class ModelSpec:
         taps = () if self.head is None else self.head.taps
         return TAP_BYTES * self.hidden * sum(layer < self.file_layer(self.layers) for layer in taps)
 
-    def to_dict(self) -> dict[str, Any]:
+    def to_dict(self) -> ModelSpecDict:
         """A JSON document, the inverse of `from_dict`.
 
         Returns:
@@ -593,10 +594,12 @@ class ModelSpec:
             del document["attention"]
         if self.head is not None:
             document["head"]["taps"] = list(self.head.taps)
-        return {**document, **split_formats(document["formats"]), "group_starts": list(self.group_starts)}
+        return cast(
+            ModelSpecDict, {**document, **split_formats(document["formats"]), "group_starts": list(self.group_starts)}
+        )
 
     @classmethod
-    def from_dict(cls, document: dict[str, Any]) -> ModelSpec:
+    def from_dict(cls, document: Mapping[str, Any]) -> ModelSpec:
         """Rebuild a model's shape from its JSON document.
 
         Args:

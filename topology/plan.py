@@ -5,14 +5,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import asdict, dataclass, replace
 from hashlib import sha256
 from itertools import pairwise
-from typing import Any
+from typing import Any, cast
 
 from topology.cost.heads import whole_groups
 from topology.cost.weights import Spans, rescaled
+from topology.dictionaries import PlanDict
 from topology.documents import read_document
 from topology.errors import abridged
 from topology.model import GGML, WHOLE, Fractions, ModelSpec, Sharding
@@ -514,20 +515,21 @@ class Plan:
             others = [each for each in others if each.stage != standby.stage or each.whole]
         return replace(self, stages=stages, standbys=tuple(others))
 
-    def to_dict(self) -> dict[str, Any]:
+    def to_dict(self) -> PlanDict:
         """A JSON document, the inverse of `from_dict`. Adds `ring`, `sites` and `index` for readers.
 
         Returns:
             Plain values that `json.dumps` accepts.
         """
         document = {"version": DOCUMENT_VERSION, **asdict(self), "model": self.model.to_dict()}
+        document["why"] = tuple(self.why)  # `asdict` keeps the subclass
         document["ring"] = list(self.ring)
         document["sites"] = list(self.sites)
         document["index"] = self.index
-        return document
+        return cast(PlanDict, document)
 
     @classmethod
-    def from_dict(cls, document: dict[str, Any]) -> Plan:
+    def from_dict(cls, document: Mapping[str, Any]) -> Plan:
         """Rebuild a plan from its JSON document.
 
         Args:

@@ -12,9 +12,10 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from functools import cached_property, wraps
 from importlib import import_module
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from topology.compat import EXTENSIONS, extended_sites, take_extensions
+from topology.dictionaries import SnapshotDict
 from topology.documents import read_document
 from topology.errors import abridged
 from topology.versions import DOCUMENT_VERSION, check_version
@@ -467,7 +468,7 @@ class Snapshot:
         sites = (replace(site, devices=tuple(freed(site, device) for device in site.devices)) for site in self.sites)
         return Snapshot(tuple(sites), self.links)
 
-    def to_dict(self) -> dict[str, Any]:
+    def to_dict(self) -> SnapshotDict:
         """A JSON document, the inverse of `from_dict`. Release 0.1.0 reads it too: see `topology.compat`.
 
         Returns:
@@ -479,10 +480,10 @@ class Snapshot:
         document: dict[str, Any] = {"version": DOCUMENT_VERSION, "sites": sites, "links": links}
         if extensions := take_extensions((site["name"], site) for site in sites):
             document[EXTENSIONS] = extensions
-        return {**document, "notes": tuple(map(asdict, self.notes))} if self.notes else document
+        return cast(SnapshotDict, {**document, "notes": tuple(map(asdict, self.notes))} if self.notes else document)
 
     @classmethod
-    def from_dict(cls, document: dict[str, Any]) -> Snapshot:
+    def from_dict(cls, document: Mapping[str, Any]) -> Snapshot:
         """Rebuild a snapshot from its JSON document.
 
         Args:

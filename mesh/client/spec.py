@@ -111,4 +111,4 @@ def constraints_document(constraints: Mapping[str, Any] | Constraints | None) ->
         document["draft"] = model_name(document["draft"])
     if "adapters" in document:
         document["adapters"] = list(map(model_name, document["adapters"]))
-    return document
+    return dict(document)

@@ -63,7 +63,7 @@ class ServedModel(BaseModel):
         from topology import ConstraintError, Constraints
 
         try:
-            return Constraints.parse(constraints).to_dict()
+            return dict(Constraints.parse(constraints).to_dict())
         except ConstraintError as error:
             raise ValueError(str(error)) from None
 

@@ -10,6 +10,8 @@ from typing import Any, Literal, NotRequired
 # Before Python 3.12 pydantic refuses the one of `typing`, so a FastAPI route could not return a `Generation`.
 from typing_extensions import TypedDict
 
+from topology.dictionaries import DeviceDict, PlanDict
+
 # `from` is a keyword, so a class can only inherit that key.
 _From = TypedDict("_From", {"from": str})
 
@@ -70,13 +72,19 @@ class HeldModel(TypedDict):
     hub: NotRequired[bool]
 
 
+class CacheUse(TypedDict, total=False):
+    """The size of a site's weight cache. It is empty if the site has not published that."""
+
+    used_bytes: int
+    limit_bytes: int
+
+
 class SiteModels(TypedDict):
     """The models on the disk of one site."""
 
     site: str
     models: list[HeldModel]
-    #: The `used_bytes` and `limit_bytes` of its weight cache.
-    cache: dict[str, int]
+    cache: CacheUse
 
 
 class _Load(TypedDict):
@@ -107,6 +115,163 @@ class JobSummary(_Load):
     code_rms: NotRequired[float]
 
 
+class ClusterIdentity(TypedDict):
+    """What a peer knows of its cluster."""
+
+    #: The cluster's name.
+    cluster: str
+    #: The version of the keys that encrypt gossip.
+    keyring: int
+    #: The former name of `keyring`.
+    ring: int
+    #: The version of the cluster document.
+    document: int
+    #: Whether this peer has the certificate authority.
+    authority: bool
+    #: The site that has it.
+    issuer: str
+    #: Whether members may use each other's models.
+    open: bool
+    #: The sites that are marked as trusted, or None if no site ever was.
+    trusted: list[str] | None
+    revoked: list[str]
+    #: For each site whose clock is wrong: how far it is ahead of the peer's.
+    clocks_off_s: dict[str, int]
+
+
+class DeviceSummary(TypedDict):
+    """A device of any site. `topology.Device` explains the keys."""
+
+    name: str
+    #: The processor's name, or else its vendor and kind.
+    processor: str
+    kind: str
+    vendor: str
+    memory_bytes: int
+    free_bytes: int
+    flops: dict[str, float]
+    #: The bandwidth of its memory, in bytes/s.
+    bandwidth: float
+    slowdown: float
+    preliminary: bool
+
+
+class FailedStop(TypedDict):
+    """Why a waker could not stop a machine, and whether its budget still pays for that machine."""
+
+    failure: str
+    is_charged: bool
+
+
+class SitePower(TypedDict):
+    """A site's sleep, and its budget if it wakes others. Keys that end in `_at` are seconds since 1970."""
+
+    is_asleep: bool
+    is_waking: bool
+    is_preempted: bool
+    #: What keeps it awake, or empty.
+    awake_for: str
+    sleeps_at: float | None
+    #: If it is away: when it was last up.
+    seen_at: int | None
+    #: If it is away: the site that can wake it.
+    waker: str
+    #: How long it last took to wake.
+    wake_s: float | None
+    #: Why it is passed over for now, or empty.
+    obstacle: str
+    #: Why it has failed to sleep, or empty.
+    failure: str
+    #: Why its waker's budget does not pay for it, or empty.
+    refusal: str
+    #: By the setting of a command for sleep or wake: what is wrong with it, and what to do.
+    flaws: dict[str, list[str]]
+    #: By the site that it could not stop.
+    failed_stops: dict[str, FailedStop]
+    budget_per_day: NotRequired[float]
+    #: What it has spent today.
+    spent: NotRequired[float]
+    #: For the peer's own site: the settings of the commands without a flaw.
+    sound: NotRequired[list[str]]
+    #: For the peer's own site: the sites in its `wake` that it has never met.
+    unmet: NotRequired[list[str]]
+    #: For the peer's own site: the priced sites in its `wake` without a stop command.
+    unstoppable: NotRequired[list[str]]
+    #: For the peer's own site: the priced sites in its `wake`, if it has no budget.
+    unpaid: NotRequired[list[str]]
+
+
+class SiteStatus(TypedDict):
+    """A site as `mesh status` shows it."""
+
+    site: str
+    #: Such as "online", "paused", "asleep" or "offline".
+    state: str
+    #: Why it is in that state, or empty.
+    cause: str
+    #: In seconds since 1970. None if it is not offline, or the time is unknown.
+    offline_since: int | None
+    #: Only for a site that sleeps, or wakes others.
+    power: NotRequired[SitePower]
+    devices: list[DeviceSummary]
+    #: How the peer reaches it, or empty.
+    path: str
+    rtt_ms: float | None
+
+
+class AbsentSite(TypedDict):
+    """A lost site that is no longer among the members."""
+
+    site: str
+    address: str
+
+
+class UnansweredAddress(TypedDict):
+    """An address that the peer tries to join in vain."""
+
+    address: str
+    reason: str
+
+
+class IncompatiblePeer(TypedDict):
+    """A `site`, or else an `address`, whose release cannot work with the peer's."""
+
+    site: NotRequired[str]
+    address: NotRequired[str]
+    reason: str
+
+
+class OwnDevice(DeviceDict):
+    """A device of the peer's own site. `topology.Device` explains the keys."""
+
+    #: What its operator should know. Each notice has its subject, the finding and the advice.
+    notices: list[list[str]]
+    #: The former name of `slowdown`.
+    pace: float
+
+
+class OwnModel(TypedDict):
+    """A model that the peer has opened or stored. Its sizes and layers are known once it is hashed."""
+
+    name: str
+    #: The hash of its content, or empty until it is hashed.
+    root: str
+    #: Only for administrators.
+    path: NotRequired[str]
+    #: Whether the weights are in the site's weight cache.
+    cached: bool
+    #: How many of the model's `total_bytes` the site has.
+    bytes: NotRequired[int]
+    total_bytes: NotRequired[int]
+    #: The ranges of layers that the site has.
+    layers: NotRequired[list[list[int]]]
+    in_use: NotRequired[bool]
+    #: The root that release 0.2 gave the same files.
+    former_root: NotRequired[str]
+    staged: NotRequired[bool]
+    hub: NotRequired[bool]
+
+
 class MeshStatus(TypedDict):
     """The mesh as one peer sees it: the result of `Mesh.status`."""
 
@@ -121,22 +286,16 @@ class MeshStatus(TypedDict):
     paused: bool
     #: Why it is paused, if its terms of lending are the only cause.
     paused_for: str
-    #: In a cluster: the name of the `cluster`, whether the peer has its `authority`, and the `trusted` sites.
-    identity: NotRequired[dict[str, Any]]
+    #: Only in a cluster.
+    identity: NotRequired[ClusterIdentity]
     members: list[Member]
-    #: Each `site` with its `state`, its `devices`, and the `path` to it with its `rtt_ms`.
-    sites: list[dict[str, Any]]
-    #: The `site` and `address` of lost sites that are no longer among the members.
-    absent: list[dict[str, str]]
-    #: Each `address` that the peer tries to join in vain, with the `reason`.
-    unanswered: list[dict[str, str]]
-    #: Each `site` or `address` whose release cannot work with the peer's, with the `reason`.
-    incompatible: list[dict[str, str]]
+    sites: list[SiteStatus]
+    absent: list[AbsentSite]
+    unanswered: list[UnansweredAddress]
+    incompatible: list[IncompatiblePeer]
     problems: list[Problem]
-    #: The peer's own devices, with the fields of `topology.Device`.
-    devices: list[dict[str, Any]]
-    #: The `name` and `root` of the peer's own models, and for administrators their `path`.
-    models: list[dict[str, Any]]
+    devices: list[OwnDevice]
+    models: list[OwnModel]
     holdings: list[SiteModels]
     #: The jobs that the peer owns. `Mesh.jobs` lists those of all peers.
     jobs: list[JobSummary]
@@ -249,6 +408,26 @@ class Timings(PassTimings, total=False):
     code_worst: float
 
 
+class RequestReport(Timings):
+    """A request that has ended, without its text."""
+
+    prompt_tokens: int
+    tokens: int
+    #: Its finish reason, or "failed", "client left" or "job ended".
+    ended: str
+    #: In seconds since 1970.
+    ended_at: int
+    #: When the longest time between two tokens began, from the request's start.
+    gap_after_s: float
+
+
+class FailureDetection(TypedDict):
+    """`how` a failure was detected, and `by` whom."""
+
+    how: str
+    by: str
+
+
 class RecoveryReport(TypedDict):
     """What a job did after one failure."""
 
@@ -257,8 +436,7 @@ class RecoveryReport(TypedDict):
     #: What has failed, in words.
     failed: str
     lost: list[str]
-    #: `how` the failure was detected, and `by` whom.
-    noticed: dict[str, str]
+    noticed: FailureDetection
     #: By `site/device`, the range of layers whose weights were there already.
     kept: dict[str, list[int]]
     #: By `site/device`, the other layers.
@@ -322,6 +500,13 @@ class GenerationDict(TypedDict):
     prompt_logprobs: list[list[tuple[str, float]]]
 
 
+class CrashFallback(TypedDict):
+    """The `suspect` that a job does without because its workers kept crashing, and the `cause` of the crash."""
+
+    suspect: str
+    cause: str
+
+
 class JobStatusDict(TypedDict):
     """The result of `JobStatus.to_dict`. `JobStatus` explains the keys."""
 
@@ -334,7 +519,7 @@ class JobStatusDict(TypedDict):
     total_bytes: int
     error: str
     error_code: str
-    plan: dict[str, Any] | None
+    plan: PlanDict | None
     shared: bool
     verifying: bool
     submitter: str
@@ -351,7 +536,7 @@ class JobStatusDict(TypedDict):
     recovering_from: str
     sites: tuple[str, ...]
     adapters: tuple[str, ...]
-    fallbacks: tuple[dict[str, str], ...]
+    fallbacks: tuple[CrashFallback, ...]
     condition: str
     survival: SurvivalReport
 
@@ -363,11 +548,29 @@ class ServingFigures(_Load):
     cache: float
 
 
+class JobAdvice(TypedDict):
+    """The `reason` why a job is not ready, and what to do `next`."""
+
+    state: str
+    reason: str
+    next: str
+
+
+class LeftOutPlace(TypedDict):
+    """A site or a device that no plan of a job may use."""
+
+    #: A site's name, or `site/device`.
+    what: str
+    #: The constraint that excludes it, or "memory" or "drained".
+    constraint: str
+    why: str
+
+
 class JobDescription(TypedDict):
     """A job in detail: the result of `Mesh.describe`."""
 
     #: The input of `Plan.from_dict`, or None until the job has a plan.
-    plan: dict[str, Any] | None
+    plan: PlanDict | None
     #: The strategy as submitted.
     strategy: str
     #: The constraints as submitted, without `draft`, `adapters` and `spare_weights`.
@@ -375,12 +578,12 @@ class JobDescription(TypedDict):
     serving: ServingFigures
     #: When the tokens were counted, in seconds of the owner's monotonic clock.
     at: float
-    #: The token counts and `Timings` of the last requests, the newest first.
-    requests: list[dict[str, Any]]
+    #: The last requests that have ended, the newest first.
+    requests: list[RequestReport]
     #: The typical length of its recent requests, in tokens.
     positions: int
-    #: If something is wrong: the job's `state`, the `reason`, and what to do `next`.
-    advice: dict[str, str] | None
+    #: None unless something is wrong.
+    advice: JobAdvice | None
     #: If no submission holds the job: when it ends, unless a request comes.
     ends_in_s: NotRequired[float]
     #: If a device or a link is slow: which one, and what is done about it.
@@ -388,8 +591,7 @@ class JobDescription(TypedDict):
     loaded_bytes: int
     total_bytes: int
     progress: list[LoadingStep]
-    #: `what` site or device no plan may use, by which `constraint`, and `why`.
-    left_out: list[dict[str, str]]
+    left_out: list[LeftOutPlace]
     recoveries: list[RecoveryReport]
     survival: SurvivalReport | None
 

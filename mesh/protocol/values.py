@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from mesh.errors import BY_CODE, JobCancelled, JobFailed, MeshError
 from mesh.protocol.documents import (
+    CrashFallback,
     GenerationDict,
     JobStatusDict,
     LoadingStep,
@@ -85,7 +86,7 @@ class JobStatus:
     #: The names of the LoRA adapters that its requests may choose, once it has a plan.
     adapters: tuple[str, ...] = ()
     #: What the job does without because its workers crashed repeatedly: each `suspect`, with the `cause`.
-    fallbacks: tuple[dict[str, str], ...] = ()
+    fallbacks: tuple[CrashFallback, ...] = ()
     #: The `condition`, if the job's owner told one.
     told_condition: str = field(default="", repr=False)
     #: Whether requests grow its context, because it was given none. False in another peer's list of jobs.
@@ -318,7 +319,7 @@ def _list_from(text: str) -> tuple[Any, ...]:
     return tuple(document_from(f'{{"list": {text}}}')["list"]) if text else ()
 
 
-def plan_from(document: dict[str, Any]) -> Plan:
+def plan_from(document: Mapping[str, Any]) -> Plan:
     """Parse a `Plan` that a peer sent. Raises MeshError if it is invalid, as from a peer of another version."""
     from topology.plan import Plan
 

@@ -6,11 +6,12 @@ import math
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
-from typing import Any, Final
+from typing import Final, cast
 
 from mesh.rpc.channel import IDLE_S
 from simulations.rehearsal import figures
 from simulations.rehearsal.advice import Adviser
+from simulations.rehearsal.dictionaries import DrillReportDict, ExpectationVerdictDict, FaultOutcomeDict
 from simulations.rehearsal.observations import Observations
 from simulations.rehearsal.outcomes import FaultOutcome, JobImpact, outcomes, timeline
 from simulations.rehearsal.words import clock_time, counted, figure, placement, span
@@ -105,7 +106,7 @@ class DrillReport:
         where = "simulated" if self.simulated else "on real peers"
         return f"{met if self.verdicts else 'No expectations are set'} ({where})"
 
-    def to_dict(self) -> dict[str, Any]:
+    def to_dict(self) -> DrillReportDict:
         """Convert the report to plain data.
 
         Returns:
@@ -118,9 +119,9 @@ class DrillReport:
             "duration_s": self.scenario.duration_s,
             "requests": self.requests,
             "placements": dict(self.placements),
-            "faults": [{**asdict(fault), "pause_s": fault.pause_s} for fault in self.faults],
+            "faults": [cast(FaultOutcomeDict, {**asdict(fault), "pause_s": fault.pause_s}) for fault in self.faults],
             "metrics": dict(self.metrics),
-            "verdicts": [asdict(verdict) for verdict in self.verdicts],
+            "verdicts": [cast(ExpectationVerdictDict, asdict(verdict)) for verdict in self.verdicts],
             "errors": dict(self.errors),
             "assumptions": list(self.assumptions),
         }

@@ -8,6 +8,7 @@ import tomllib
 from contextlib import closing
 from pathlib import Path
 
+import pydantic
 import pytest
 
 import simulations
@@ -15,6 +16,7 @@ from mesh.cli.constraints import parse
 from mesh.errors import ConfigError, PlanError
 from mesh.rpc.channel import IDLE_S
 from simulations.peers.virtual.process import deterministic
+from simulations.rehearsal.dictionaries import DrillReportDict
 from simulations.rehearsal.report import report_of
 from simulations.rehearsal.virtual import VirtualRun, simulate
 from simulations.rehearsal.virtual_load import USER
@@ -275,6 +277,7 @@ def test_the_command_reports_what_python_does_for_a_seed_and_exits_with_1(tmp_pa
     printed = json.loads(done.stdout)
     assert (done.returncode, done.stderr, printed["simulated"], printed["passed"]) == (1, "", True, False)
     assert printed["runs"] == [json.loads(json.dumps(simulations.run_drill(path, seed=3).to_dict()))]
+    assert pydantic.TypeAdapter(list[DrillReportDict]).validate_python(printed["runs"], strict=True) == printed["runs"]
     assert printed["runs"][0]["faults"][0]["at_s"] > 3
     assert "Simulated drill" in page.read_text() and "&lt;i&gt;chat" in page.read_text()
     assert "<i>" not in page.read_text()

@@ -69,6 +69,7 @@ class Administrator:
         try:
             return changed(self._mesh)
         except NotAllowed as refusal:
-            if has_token(None) or not (self._mesh.status().get("identity") or {}).get("authority"):
+            identity = None if has_token(None) else self._mesh.status().get("identity")
+            if not (identity and identity.get("authority")):
                 raise  # the id would not help: only the authority's account can make itself an administrator
             raise NotAllowed(f"{refusal}; to act as the cluster's administrator, name the job by its id") from None

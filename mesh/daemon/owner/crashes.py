@@ -193,11 +193,12 @@ def _suspects(plan: Plan, worker: str) -> tuple[Suspect, ...]:
 
 def _forcing(suspect: Suspect, asked: Constraints) -> str:
     """The constraint that forces an option, as a user writes it; empty if the planner chose the option."""
-    given = asked.to_dict()
+    given = dict(asked.to_dict())
     key = "formats" if suspect == (BACKEND, GGML) and "formats" in given else suspect.kind
     if key not in given or (key == BACKEND and len(asked.backends) > 1):
         return ""
-    return f"{key}={','.join(map(str, given[key])) if isinstance(given[key], list) else given[key]}"
+    value = given[key]
+    return f"{key}={','.join(map(str, value)) if isinstance(value, list) else value}"
 
 
 def _twice(crash: Crash) -> str:

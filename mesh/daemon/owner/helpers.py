@@ -127,7 +127,7 @@ class Helpers:
         `measured` corrects the speeds of the snapshot's devices.
         """
         request = MakePlan(
-            snapshot, model, constraints.to_dict(), strategy, previous, origin, list(running), measured, margin
+            snapshot, model, dict(constraints.to_dict()), strategy, previous, origin, list(running), measured, margin
         )
         return await self._insist(request, TopologyError, f"the plan of {model.name} could not be computed")
 
@@ -135,13 +135,13 @@ class Helpers:
         self, snapshot: Snapshot, previous: Plan, plain: Plan, constraints: Constraints, *, positions: int, origin: str
     ) -> Plan | None:
         """Run `topology.planner.spread_lost_layers` in a helper process. Raises MeshError."""
-        return await self._ask(SpreadLayers(snapshot, previous, plain, constraints.to_dict(), positions, origin))
+        return await self._ask(SpreadLayers(snapshot, previous, plain, dict(constraints.to_dict()), positions, origin))
 
     async def mirrors(
         self, snapshot: Snapshot, plan: Plan, constraints: Constraints, *, positions: int, idle: list[str], origin: str
     ) -> list[MirrorOffer]:
         """Run `topology.recovery.idle_mirrors` in a helper process. Raises MeshError."""
-        return await self._ask(FindMirrors(snapshot, plan, constraints.to_dict(), positions, idle, origin))
+        return await self._ask(FindMirrors(snapshot, plan, dict(constraints.to_dict()), positions, idle, origin))
 
     async def losses(self, snapshot: Snapshot, jobs: Sequence[Mapping[str, Any]], lost: Sequence[str]) -> str:
         """Predict what losing the sites `lost` would do to `jobs`.

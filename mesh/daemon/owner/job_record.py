@@ -176,7 +176,7 @@ def info_document(info: ModelInfo) -> InfoDocument:
     draft = None if info.draft is None else info_document(info.draft)
     named = shown(info.named) if info.named else ""
     return InfoDocument(
-        info.spec.to_dict(),
+        dict(info.spec.to_dict()),
         sorted(info.eos),
         info.content,
         draft,

@@ -139,7 +139,9 @@ class MeshServicer:
 
     async def Topology(self, request: mesh_pb2.TopologyRequest, context: CallContext) -> mesh_pb2.Document:
         """Return the current snapshot of sites, devices and links, which is the planner's input."""
-        return await _encode_document(self._view.annotated(self._view.snapshot()), lambda snapshot: snapshot.to_dict())
+        return await _encode_document(
+            self._view.annotated(self._view.snapshot()), lambda snapshot: dict(snapshot.to_dict())
+        )
 
     async def Plan(self, request: mesh_pb2.JobSpec, context: CallContext) -> mesh_pb2.Document:
         """Compute a plan without deploying it."""

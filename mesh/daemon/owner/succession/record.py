@@ -116,7 +116,7 @@ def pack_record(record: JobRecord, appointment: bytes, weights: bytes) -> bytes:
         claimed_bytes=record.claimed_bytes,
         quota_bytes=quota_document(record.quota_bytes),
         counter=record.counter,
-        plan=None if record.plan is None else record.plan.to_dict(),
+        plan=None if record.plan is None else dict(record.plan.to_dict()),
         dials=[(*pair, site) for pair, site in record.dials.items()],
         successors=record.successors,
         info=None if record.info is None else info_document(record.info),

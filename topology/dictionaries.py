@@ -1,0 +1,424 @@
+"""The types of the plain dictionaries that `to_dict` returns.
+
+A `Sequence` is a tuple or a list, and always a list after a trip through JSON. The types describe this release: a
+document of an earlier one may have fewer keys.
+"""
+
+# Annotations are not postponed here, because `NotRequired` within a string has no effect at run time.
+from collections.abc import Sequence
+from typing import Any, NotRequired
+
+# Before Python 3.12 pydantic refuses the one of `typing`.
+from typing_extensions import TypedDict
+
+
+class ConstraintsDict(TypedDict, total=False):
+    """The result of `Constraints.to_dict`, which omits defaults. `Constraints` explains the keys."""
+
+    min_latency: str
+    max_token_latency_ms: float
+    sites: list[str]
+    exclude_sites: list[str]
+    regions: list[str]
+    max_sites: int
+    dtype: str | list[str]
+    context: int
+    stages: int
+    shards: int | list[int]
+    objective: str
+    max_first_token_ms: float
+    min_tokens_per_s: float
+    max_price_per_hour: float
+    exclude_regions: list[str]
+    vendors: list[str]
+    trusted_only: bool
+    private: bool
+    trusted_sites: list[str]
+    trusted_layers: int
+    needs: list[str]
+    codes: list[str]
+    concurrency: int
+    standbys: int
+    mirror: bool
+    replicas: int | str
+    priority: int
+    draft: str
+    backend: str | list[str]
+    formats: str | list[str]
+    recovery_timeout: float
+    rebalance: bool
+    kv_cache: str
+    host_experts: bool
+    images: bool
+    auto_mirror: bool
+    disk_cache: bool
+    max_replicas: int
+    adapters: list[str]
+    spare_weights: bool
+
+
+class ExtrasDict(TypedDict):
+    """The fields of `topology.model.Extras`."""
+
+    mlp_matrices: int
+    by_head: int
+    by_kv_head: int
+    by_column: int
+    rank0: int
+    whole: int
+    end: int
+    start: int
+
+
+class ShardingDict(TypedDict):
+    """The fields of `topology.model.Sharding`."""
+
+    kv_heads: int
+    kv_head_unit: int
+    columns: int
+    column_unit: int
+    attention_bytes: int
+    mlp_bytes: int
+    why_replicated: str
+
+
+class FormatDict(TypedDict):
+    """The fields of `topology.model.Format` that release 0.1 knows."""
+
+    name: str
+    own: bool
+    layer_bytes: int
+    embedding_bytes: int
+    head_bytes: int
+    stage_bytes: int
+    backend: str
+    cached_bytes: int
+
+
+class FormatDetailsDict(TypedDict):
+    """The other fields of `topology.model.Format`."""
+
+    expert_bytes: int
+    dense_bytes: int
+    quantised_cache: bool
+    new: bool
+    sharding: ShardingDict | None
+    no_sharding: str
+    host_table_bytes: int
+
+
+class AttentionDict(TypedDict):
+    """The fields of `topology.model.Attention`."""
+
+    query_width: int
+    window: int
+    sliding_share: float
+
+
+class PackingDict(TypedDict):
+    """The fields of `topology.model.Packing`."""
+
+    method: str
+    weight_bytes: float
+    int4: bool
+
+
+class DraftingDict(TypedDict):
+    """The fields of `topology.model.Drafting`."""
+
+    name: str
+    weight_bytes: int
+    layers: int
+    chance: float
+
+
+class DraftHeadSpecDict(TypedDict):
+    """The fields of `topology.model.DraftHeadSpec`."""
+
+    weight_bytes: int
+    read_bytes: int
+    cache_width: int
+    reads_embedding: bool
+    elements: int
+    reads_lm_head: bool
+    name: str
+    content: str
+    taps: Sequence[int]
+    block_drafts: int
+    layers: int
+    chance: float
+
+
+class AdapterSpecDict(TypedDict):
+    """The fields of `topology.model.AdapterSpec`."""
+
+    name: str
+    layer_bytes: int
+    other_bytes: int
+    base: str
+    content: str
+    root: str
+    is_default: bool
+
+
+class ModelSpecDict(TypedDict):
+    """The result of `ModelSpec.to_dict`. `ModelSpec` explains the keys."""
+
+    name: str
+    layers: int
+    hidden: int
+    heads: int
+    kv_heads: int
+    head_dim: int
+    intermediate: int
+    vocab: int
+    tied_embeddings: bool
+    dtype: str
+    context: int
+    bytes_per_parameter: float | None
+    extras: ExtrasDict | None
+    beside_bytes: int
+    formats: Sequence[FormatDict]
+    no_ggml: str
+    no_pytorch: str
+    drafting: DraftingDict | None
+    active: float
+    graphs: bool
+    file_bytes_per_weight: float | None
+    kv_cache: str
+    packing: PackingDict | None
+    group_starts: Sequence[int]
+    boundary_elements: int
+    boundary_exact_bytes: int
+    boundary_has_tokens: bool
+    new_family: bool
+    state_bytes: int
+    vision_elements: int
+    no_vision: str
+    head: DraftHeadSpecDict | None
+    no_head: str
+    only_head: bool
+    protocol: int
+    has_projector: bool
+    adapters: Sequence[AdapterSpecDict]
+    only_adapter: bool
+    cache_margin: NotRequired[int]
+    state_margin_bytes: NotRequired[int]
+    attention: NotRequired[AttentionDict]
+    #: One item for each of the `formats`.
+    format_details: Sequence[FormatDetailsDict]
+
+
+class ShardDict(TypedDict):
+    """The fields of `topology.plan.Shard`."""
+
+    site: str
+    device: str
+    kv_heads: Sequence[int]
+    columns: Sequence[int]
+    vocabulary: Sequence[int]
+    memory_bytes: int
+    dtype: str
+    heads: Sequence[int] | None
+    backend: str
+    format: str
+    kind: str
+    spare_bytes: int
+    host_experts: int
+    host_bytes: int
+    host: str
+
+
+class StageDict(TypedDict):
+    """The fields of `topology.plan.Stage`."""
+
+    start: int
+    end: int
+    shards: Sequence[ShardDict]
+    code: str
+
+
+class PredictedDict(TypedDict):
+    """The fields of `topology.plan.Predicted`."""
+
+    token_ms: float
+    compute_ms: float
+    network_ms: float
+    first_token_ms: float
+    tokens_per_s: float
+    saturated_tokens_per_s: float
+    price_per_hour: float
+    tokens_per_turn: float
+    drafted_tokens_per_s: float
+    gain: float
+    planned_tokens_per_s: float
+
+
+class StandbyDict(TypedDict):
+    """The fields of `topology.plan.Standby`."""
+
+    site: str
+    device: str
+    stage: int
+    rank: int
+    memory_bytes: int
+    whole: ShardDict | None
+    kind: str
+    spare_bytes: int
+
+
+class ReplicaDict(TypedDict):
+    """The fields of `topology.plan.Replica`."""
+
+    stages: Sequence[StageDict]
+    share: float
+    token_ms: float
+    tokens_per_s: float
+
+
+class ChoiceDict(TypedDict):
+    """The fields of `topology.plan.Choice`."""
+
+    layout: str
+    counts: Sequence[int]
+    token_ms: float
+    tokens_per_s: float
+    first_token_ms: float
+    price_per_hour: float
+    chosen: bool
+    costs: str
+
+
+class ElasticDict(TypedDict):
+    """The fields of `topology.plan.Elastic`."""
+
+    context: int
+    concurrency: int
+    draft_token_bytes: int
+
+
+class PlanDict(TypedDict):
+    """The result of `Plan.to_dict`. `Plan` explains the keys."""
+
+    model: ModelSpecDict
+    strategy: str
+    context: int
+    stages: Sequence[StageDict]
+    predicted: PredictedDict
+    why: Sequence[str]
+    objective: str
+    concurrency: int
+    in_flight: int
+    share: float
+    standbys: Sequence[StandbyDict]
+    replicas: Sequence[ReplicaDict]
+    pareto: Sequence[ChoiceDict]
+    alternatives: Sequence[ChoiceDict]
+    displaces: Sequence[str]
+    elastic: ElasticDict | None
+    ring: list[str]
+    sites: list[str]
+    index: str
+    #: The version of the document's format.
+    version: int
+
+
+class HeldDict(TypedDict):
+    """The fields of `topology.snapshot.Held`."""
+
+    model: str
+    dtype: str
+    start: int
+    end: int
+    kv_heads: Sequence[int]
+    columns: Sequence[int]
+    heads: Sequence[int] | None
+
+
+class DecodingDict(TypedDict):
+    """The fields of `topology.snapshot.Decoding`. A snapshot has the optional ones under its `extensions`."""
+
+    layer_s: float
+    row_s: float
+    bandwidth: float
+    together: float
+    waking_s: float
+    flops: float
+    launch_s: NotRequired[float]
+
+
+class DeviceDict(TypedDict):
+    """The fields of `topology.snapshot.Device`. A snapshot has the optional ones under its `extensions`."""
+
+    name: str
+    kind: str
+    vendor: str
+    memory_bytes: int
+    free_bytes: int
+    flops: dict[str, float]
+    memory_bandwidth: float
+    reserve: float
+    price_per_hour: float
+    load: float
+    slowdown: float
+    held: Sequence[HeldDict]
+    decoding: dict[str, DecodingDict]
+    preliminary: bool
+    shared_memory: NotRequired[bool]
+    host: NotRequired[str]
+    quantised_cache: NotRequired[bool]
+    whole_models: NotRequired[bool]
+    no_adapters: NotRequired[bool]
+
+
+class SiteDict(TypedDict):
+    """The fields of `topology.snapshot.Site` that release 0.1 knows."""
+
+    name: str
+    region: str
+    devices: Sequence[DeviceDict]
+    local_rtt_s: float
+    local_bandwidth: float
+    trusted: bool
+    price_per_hour: float
+    relays: bool
+    drained: bool
+
+
+class LinkDict(TypedDict):
+    """The fields of `topology.snapshot.Link`."""
+
+    source: str
+    target: str
+    rtt_s: float
+    jitter_s: float
+    loss: float
+    bandwidth: float
+    measured: bool
+    reachable: bool
+    directed: bool
+    age_s: float | None
+    bandwidth_measured: bool
+    transport: str
+    via: str
+
+
+class PathNoteDict(TypedDict):
+    """The fields of `topology.snapshot.PathNote`."""
+
+    sites: Sequence[str]
+    kind: str
+    why: str
+    advice: str
+
+
+class SnapshotDict(TypedDict):
+    """The result of `Snapshot.to_dict`. `Snapshot` explains the keys."""
+
+    sites: Sequence[SiteDict]
+    links: Sequence[LinkDict]
+    notes: NotRequired[Sequence[PathNoteDict]]
+    #: By site, the fields that release 0.1 does not know, where they are set: see `topology.compat`.
+    extensions: NotRequired[dict[str, dict[str, Any]]]
+    #: The version of the document's format.
+    version: int
