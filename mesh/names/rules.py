@@ -215,9 +215,8 @@ class ModelIndex:
         target = _find(name, served) or _find(name, held) or self._at_trusted_site(name)
         target = target or self._in_catalog(name) or _find(name, self.remote)
         if target is None:
-            raise refusals.unknown(
-                name, self.aliases, [model.name for model in (*self.served, *self.held, *self.remote)]
-            )
+            known = [model.name for model in (*self.served, *self.held, *self.remote)]
+            raise refusals.unknown(name, self.aliases, known)
         return target
 
     def _in_ollama_elsewhere(self, ref: ModelRef) -> str | None:
@@ -246,10 +245,8 @@ class ModelIndex:
             return name
         known += [repository for entry in catalog() for repository in (entry.model, entry.gguf)]
         known += [repository_of(model.name) for model in self.remote]
-        return (
-            next((spelling for spelling in known if spelling.casefold() == typed.casefold()), typed)
-            + name[len(typed) :]
-        )
+        corrected = next((spelling for spelling in known if spelling.casefold() == typed.casefold()), typed)
+        return corrected + name[len(typed) :]
 
     def _in_catalog(self, name: str) -> str | None:
         """Look a name up in the catalog, or return None. A local folder with the repository's name takes precedence."""
@@ -439,11 +436,8 @@ class ModelIndex:
             return _Fit.PRESENT
         if is_named and job.fingerprint.local and not job.gives_way:  # not a job that came with another site's file
             return _Fit.FORMER
-        return (
-            _Fit.TWIN
-            if has_same_content and job.own and job.gives_way and job.usable and not job.adapters
-            else _Fit.NONE
-        )
+        is_twin = has_same_content and job.own and job.gives_way and job.usable and not job.adapters
+        return _Fit.TWIN if is_twin else _Fit.NONE
 
     def _local_path(self, ref: ModelRef) -> LocalModel | None:
         """The file or folder at this site that a name spells, without its fingerprint."""
@@ -561,9 +555,9 @@ def job_of_same_weights(name: str, roots: Mapping[str, str], jobs: Iterable[JobL
 
 def adapter_called(job: JobLocation, name: str) -> str:
     """The job's adapter that a request for the model `name` chooses; empty if it chooses none."""
-    return (
-        "" if _is_own_name(job, name) else next((adapter for adapter in job.adapters if is_among(name, [adapter])), "")
-    )
+    if _is_own_name(job, name):
+        return ""
+    return next((adapter for adapter in job.adapters if is_among(name, [adapter])), "")
 
 
 def is_among(name: str, names: Iterable[str]) -> bool:
