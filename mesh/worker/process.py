@@ -93,6 +93,10 @@ class Control:
             _end(2)
 
     def _run(self) -> None:
+        # The timeout of `select` stands still while a process is stopped, so a throttled worker would report late.
+        pipes = select.poll()
+        pipes.register(self._descriptor, select.POLLIN)
+        pipes.register(self._alarm, select.POLLIN)
         due = 0.0
         while True:
             now = time.monotonic()
@@ -100,7 +104,7 @@ class Control:
                 due = now + ALIVE_S
                 self._say_alive()
                 self._look_at_cores()
-            readable, _, _ = select.select((self._descriptor, self._alarm), (), (), due - now if due > now else 0)
+            readable = dict(pipes.poll(1e3 * (due - now)))
             if os.getppid() != self._parent:
                 _end(0)
             if self._alarm in readable:

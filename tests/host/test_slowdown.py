@@ -87,6 +87,20 @@ def test_batches_that_began_with_the_slowdown_are_corrected_by_the_next_lone_ste
     assert after(speed, BATCH, 3.3) == 3
 
 
+def test_streams_that_bunch_up_behind_a_slow_stage_do_not_hide_it():
+    speed = DeviceSpeed()
+    after(speed, StepShape(2, 2, 2, 256), 1)
+    assert after(speed, BATCH, 2.7) == 1.8
+
+
+def test_a_time_that_was_inferred_from_a_slow_start_is_kept_once_steps_confirm_it():
+    speed = DeviceSpeed()
+    after(speed, LONE, 1)
+    after(speed, BATCH, 9, reports=3)
+    after(speed, BATCH, 2.8)
+    assert speed.usual_times == {"model": [(LONE, 1), (BATCH, 2.8)]}
+
+
 def test_noise_of_a_fifth_and_single_pauses_are_no_slowdown():
     speed, chance = DeviceSpeed(), random.Random(0)
     times_s = (chance.uniform(0.8, 1.2) if index % 50 else 30 for index in range(5000))

@@ -11,7 +11,7 @@ the time of some steps over their usual time. The *slowdown* is the level of the
 4. A new kind's first times are divided by the slowdown that known kinds show, also if they show it a little later.
 5. A new kind takes no longer than its forecast allows (`mesh.daemon.host.step_forecast`), or than a known kind would if
    time grew with rows and context. That finds a device that was slow from the start, or slowed when its load changed.
-6. Usual times from rules 4 and 5 are *inferred*. They are learnt again once the device has recovered.
+6. Usual times from rules 4 and 5 are *inferred* until healthy steps confirm them. A recovery drops them.
 
 Example: lone steps usually take 10 ms, and now take 50. Batches of three appear, and take 60 ms. Their usual time is
 then 12 ms, and the slowdown stays 5 although no lone step follows.
@@ -43,8 +43,8 @@ SAMPLE_S: Final = 0.2
 FIRST_REPORTS: Final = 3
 #: A slowdown ends once three in four of the last few samples are below this.
 _RECOVERED: Final = 1.2
-#: A time that is scaled from another kind has the noise of both. It counts for steps that take this many times as long.
-_SCALING_DOUBT: Final = 2.0
+#: The doubt about a time that is derived from other kernels: those for a single row, or those of another model.
+_KERNEL_DOUBT: Final = 2.0
 #: For so many reports a new kind can be corrected: half a minute of steps.
 _YOUNG_REPORTS: Final = 60
 #: How many parts of models a device remembers, and how many shapes of each.
@@ -81,8 +81,9 @@ class _Kind:
         if last_s * NOISE < self.usual_s and (level_s := _shifted(self.recent_s, self.usual_s)) < self.usual_s:
             self.usual_s = level_s
             self.first_s = [level_s] * FIRST_REPORTS
-        elif is_healthy and not (self.is_settled or self.is_inferred) and last_s < NOISE * self.usual_s:
+        elif is_healthy and not self.is_settled and last_s < NOISE * self.usual_s:
             self.learn(last_s)
+            self.is_inferred = self.is_inferred and len(self.first_s) < SHORT_WINDOW
 
 
 class DeviceSpeed:
@@ -180,7 +181,7 @@ class DeviceSpeed:
             shown = min(self.slowdown, _lately(self._samples or [1.0]))
             # The device may have recovered since its last step. The nearer of the two explanations counts.
             error = self.forecast_error
-            if expected and error and shown >= _SCALING_DOUBT and timed.mean_s < expected.seconds * error * shown**0.5:
+            if expected and error and shown >= _KERNEL_DOUBT and timed.mean_s < expected.seconds * error * shown**0.5:
                 shown = 1.0
         if shown >= (CLEAR if self.slowdown == 1.0 else _RECOVERED):
             return min(timed.mean_s / shown, limit_s)
@@ -195,6 +196,7 @@ class DeviceSpeed:
         for kind in kinds if factor >= CLEAR else ():
             if kind.learnt_in > since and kind.recent_s and max(kind.recent_s) / factor * NOISE < kind.usual_s:
                 kind.usual_s = max(kind.recent_s) / factor
+                kind.first_s = [kind.usual_s] * FIRST_REPORTS
                 kind.is_inferred = True
 
     def _sample(self, measured_s: float, usual_s: float) -> None:
@@ -230,16 +232,16 @@ def _shifted(values: Sequence[float], level: float) -> float:
 def _scaled_limit_s(timed: TimedSteps, kinds: Mapping[StepShape, _Kind]) -> float:
     """The most that the known kinds allow for a step, if it took clearly longer. Otherwise infinite."""
     new = timed.shape
-    limits_s = (
-        kind.usual_s
-        * max(1.0, new.sequences / old.sequences, new.rows / old.rows, new.logit_rows / max(old.logit_rows, 1))
-        * max(1.0, new.positions / old.positions)
-        for old, kind in kinds.items()
+    least_s = math.inf
+    for old, kind in kinds.items():
         # Several rows of one sequence take other kernels, and logits take further weights.
-        if kind.usual_s and old.is_decode == new.is_decode and (old.logit_rows or not new.logit_rows)
-    )
-    limit_s = min(limits_s, default=math.inf)
-    return limit_s if timed.mean_s >= _SCALING_DOUBT * limit_s else math.inf
+        if kind.usual_s and old.is_decode == new.is_decode and (old.logit_rows or not new.logit_rows):
+            rows = max(1.0, new.sequences / old.sequences, new.rows / old.rows, new.logit_rows / max(old.logit_rows, 1))
+            limit_s = kind.usual_s * rows * max(1.0, new.positions / old.positions)
+            doubt = CLEAR if new.is_decode and (old.rows > 1) == (new.rows > 1) else _KERNEL_DOUBT
+            if timed.mean_s >= doubt * limit_s:
+                least_s = min(least_s, limit_s)
+    return least_s
 
 
 def part_of(shard: Assignment) -> str:
