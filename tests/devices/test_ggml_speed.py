@@ -19,7 +19,7 @@ from topology.snapshot import Decoding
 @pytest.mark.parametrize("name", CALIBRATED)
 @pytest.mark.in_ci(rows=2)
 def test_layers_are_measured_in_every_format(monkeypatch, name):
-    monkeypatch.setattr(stacks, "_CPU_BYTES", 1 << 20)
+    monkeypatch.setattr(stacks, "CPU_BYTES", 1 << 20)
     found = ggml.figures(name, 1, 1 << 30, time.thread_time)
     assert found.bandwidth > 1e8 and found.flops > 1e8 and 0 <= found.layer_s < 0.1
     assert ggml.figures(name, 1, 1 << 20, time.thread_time) is None

@@ -7,7 +7,7 @@ from mesh.devices.vendors import tpu
 
 
 def test_layers_are_measured_through_jax(monkeypatch):
-    monkeypatch.setattr(stacks, "_CPU_BYTES", 1 << 18)
+    monkeypatch.setattr(stacks, "CPU_BYTES", 1 << 18)
     found = jax.figures("float32", "cpu", 1, 1 << 30, time.process_time)
     assert found.bandwidth > 1e8 and found.flops > 1e8 and 0 <= found.layer_s < 0.1
     assert jax.figures("float32", "cpu", 1, 1 << 20, time.process_time) is None
