@@ -31,7 +31,7 @@ async def wait(gate, meanwhile=lambda: None):
         meanwhile()
         await trio.sleep(0.2)
 
-async def opened(ring):
+async def opened(ring, *, has_served):
     await wait("plan")
     await wait("fetch", lambda: ring._report_fetch(1, 2))
 

@@ -23,5 +23,5 @@ def test_liars_who_vouch_for_a_dead_site_are_not_believed():
 
 @pytest.mark.parametrize(("check", "name"), [("holds", "accuses"), ("verify_ack", "vouches")])
 def test_a_mesh_that_believes_everybody_is_found_out(check, name, monkeypatch):
-    monkeypatch.setattr(Proofs, check, lambda self, *said: True)
+    monkeypatch.setattr(Proofs, check, lambda self, *arguments, **keywords: True)
     assert attack(1, (name,))[1]
