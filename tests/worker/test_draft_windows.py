@@ -53,6 +53,12 @@ def test_nothing_follows_drafts_that_are_unlikely_to_be_accepted():
     assert not drafter(0.05, 0.05).wants_draft(2, CPUS, due)
 
 
+def test_no_draft_begins_just_before_a_result_that_may_bring_a_correction():
+    costs = DraftCosts(pass_s=0.22, step_s=0.12, row_s=0.2, draft_s=0.024)
+    assert drafter(0.7).wants_draft(1, costs, [DueResult(0.03, 1), DueResult(0.15, 2)])
+    assert not drafter(0.7).wants_draft(1, costs, [DueResult(0.002, 1), DueResult(0.12, 2)])
+
+
 def test_confidence_is_the_softmax_of_the_token():
     logits = np.log(np.array([0.6, 0.3, 0.1, 1e-30], np.float32)) + 40
     assert [confidence(logits, token) for token in range(4)] == pytest.approx([0.6, 0.3, 0.1, 0], abs=1e-4)

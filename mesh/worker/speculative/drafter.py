@@ -201,6 +201,7 @@ class Drafter:
         if math.isfinite(costs.step_s) and len(self.draft_tokens) == sent:
             saved_s = max(saved_s, due[0].in_s)
         saved_s = min(saved_s, due[-1].in_s - costs.draft_s)  # by then the stream could go on without it
+        saved_s = min(saved_s, due[0].in_s)  # waiting for the next result, which may make it needless, loses no more
         return reached[-1] * saved_s > _loss_s(reached, due, costs.draft_s, costs.draft_s)
 
     def likely(self, max_drafts: int, step_s: float, row_s: float) -> list[int]:
