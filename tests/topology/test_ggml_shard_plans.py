@@ -70,10 +70,10 @@ def widths(plan: Plan) -> list[int]:
 
 
 @pytest.mark.parametrize("model", [MODEL, UNCUT])
-def test_two_near_sites_each_hold_half_of_the_file_and_nearly_double_its_rate(model: ModelSpec) -> None:
+def test_two_near_sites_each_hold_half_of_the_file_and_gain_what_real_shards_gain(model: ModelSpec) -> None:
     plan, alone = planned(TWO, model), planned(near(peer("a")), model)
     assert [(each.kv_heads, each.columns) for each in plan.shards] == [((0, 16), (0, 4096)), ((16, 32), (4096, 8192))]
-    assert plan.predicted.tokens_per_s > 1.8 * alone.predicted.tokens_per_s
+    assert plan.predicted.tokens_per_s / alone.predicted.tokens_per_s == pytest.approx(214 / 130, rel=0.05)  # ms
     assert weight_sizes(plan)["b/cpu"] == pytest.approx(weight_sizes(alone)["a/cpu"] / 2, rel=0.001)
     assert plan.memory_bytes["a/cpu"] < 1.15 * alone.memory_bytes["a/cpu"] / 2
     assert "16 + 16 KV heads, 4096 + 4096 MLP columns" in str(plan.why)
@@ -136,7 +136,9 @@ def test_attention_that_cannot_be_split_is_replicated_and_the_plan_says_why(mode
     plan = planned(THREE, model, shards=3)
     assert [each.kv_heads for each in plan.shards] == [(0, 32)] * 3
     assert any("replicated" in line and why in line for line in plan.why)
-    assert plan.predicted.network_ms < 0.6 * planned(THREE).predicted.network_ms
+    farther = near(*map(peer, "abc"), rtt_ms=1.1)
+    added_ms = planned(farther, model, shards=3).predicted.network_ms - plan.predicted.network_ms
+    assert added_ms == pytest.approx(0.5 * (model.layers + 3))  # one all-reduce a layer, and three around them
 
 
 def test_a_file_that_cannot_be_split_is_not_widened_and_the_plan_says_why() -> None:
@@ -289,6 +291,13 @@ def test_gpus_get_no_shards_if_their_measured_stops_take_the_gain(launch_s: floa
     decoding = {"ggml q4_k": Decoding(5e-5, 0.0, 7e9, flops=60e9, launch_s=launch_s)}
     gpu = replace(peer("a").devices[0], name="mps0", kind="mps", decoding=decoding)
     assert len(planned(near(*(site(name, gpu, ggml_shards=True) for name in "ab"))).shards) == shards
+
+
+@pytest.mark.parametrize(("rtt_ms", "bandwidth", "measured_ms"), [(0.1, 10 * GBIT, 22), (2, GBIT, 75)])
+def test_all_reduces_are_predicted_as_two_real_shards_took_them(rtt_ms, bandwidth, measured_ms):
+    cores = near(peer("a", 0.7), peer("b", 0.7), rtt_ms=rtt_ms, bandwidth=bandwidth)
+    assert planned(cores, shards=1, stages=1, context=512).predicted.token_ms == pytest.approx(214, rel=0.05)
+    assert planned(cores, shards=2, context=512).predicted.network_ms == pytest.approx(measured_ms, rel=0.15)
 
 
 def test_stages_with_drafts_win_against_shards_that_are_milliseconds_apart_and_predicted_as_fast():

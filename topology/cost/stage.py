@@ -61,6 +61,10 @@ MAX_PREFILL_SLOWDOWN: Final = 1.05
 #: A link with a shorter round trip is a cable. Its jitter is that of the peers' event loops, which answer the probes
 #: and which an all-reduce does not pass.
 WIRED_RTT_S: Final = 1.5e-3
+#: The share of its computing time that a shard on a CPU loses to a later one at another site, such as one that its
+#: daemon interrupts. Where half a token of a 1.7B model took 107 ms, two equal shards took 130 ms on loopback, and
+#: waited 19 to 22 ms beyond the time of emulated links. Within a site, `mesh.devices.exchange` measures it.
+LATE_SHARE: Final = 0.2
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,12 +191,24 @@ def _with_collectives(
 ) -> Fit:
     """Add the time of PyTorch's collectives over the group's `worst` path to the cost of its computation."""
     count = len(nodes)
-    return replace(
+    linked = replace(
         cost,
         nodes=nodes,
         layer_network_s=2 * _all_reduce_s(worst, count, model.hidden_bytes),
         head_network_s=worst.transfer_s(model.vocab * LOGIT_BYTES) if last and count > 1 else 0.0,
         prefill_layer_network_s=2 * _all_reduce_s(worst, count, min(PREFILL_TOKENS, context) * model.hidden_bytes),
+    )
+    return _with_late_shards(linked)
+
+
+def _with_late_shards(cost: Fit) -> Fit:
+    """Add the wait for the later shard to the all-reduces of CPUs at several sites. No two CPUs keep the same pace."""
+    if len({node.site for node in cost.nodes}) == 1 or all(node.kind != "cpu" for node in cost.nodes):
+        return cost
+    return replace(
+        cost,
+        layer_network_s=cost.layer_network_s + LATE_SHARE * cost.layer_s,
+        prefill_layer_network_s=cost.prefill_layer_network_s + LATE_SHARE * cost.layer_s,
     )
 
 
@@ -339,7 +355,7 @@ def _sharded(
     # A step begins with a small all-reduce, and then one of the embedding or a broadcast of the input.
     start_s = path.one_way_s + _all_reduce_s(path, len(nodes), model.hidden * DTYPE_BYTES["float32"])
     gather_s = path.transfer_s((model.vocab - width(vocabulary[0])) * LOGIT_BYTES) if stage.last else 0.0
-    return Fit(
+    linked = Fit(
         nodes=nodes,
         policy=policy,
         heads=(),
@@ -356,6 +372,7 @@ def _sharded(
         prefill_layer_s=stage.layer_s(parts, prefill=True) + overhead_s(busy),
         prefill_layer_network_s=all_reduces_s(network, model, nodes, min(PREFILL_TOKENS, stage.context)),
     )
+    return _with_late_shards(linked)
 
 
 def prefill_slowdown(model: ModelSpec, context: int, requests: int, sharded: Fit) -> float:

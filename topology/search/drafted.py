@@ -28,9 +28,6 @@ from topology.search.rings.objective import value
 MOST: Final = 16
 #: Another plan is preferred if speculation makes it faster by this factor.
 WORTH: Final = 1.05
-#: Shards at several sites count as slower by this factor beside stages with drafts. Each all-reduce waits for the
-#: slower site and the later packet, which the cost model's mean times leave out.
-_FAR_SHARDS: Final = 1.2
 #: The assumed acceptance rate of a model's own quantisation, and the most that is assumed of any draft model.
 OWN_CHANCE: Final = 0.8
 #: `DraftCosts.early_rows` that is assumed of llama.cpp on a CPU, whose kernels for prompts take four rows at a time.
@@ -84,7 +81,7 @@ def expected(candidate: Candidate, model: ModelSpec) -> Window:
 
 
 def drafted_value(candidate: Candidate, model: ModelSpec, objective: str) -> float:
-    """`value`, but for the objective latency the seconds of a token with the model's drafts, `discounted`."""
+    """`value`, but for the objective latency the seconds of a token with the model's drafts."""
     if objective == "latency" and model.has_drafter:
         return 1 / drafted_rate(candidate, model)
     return value(candidate, objective)
@@ -148,14 +145,9 @@ def rough_gain(plan: Plan, chance: float, share: float, stages: int) -> float:
     return best_windows([chance] * MOST, MOST, costs).tokens_per_s * costs.pass_s
 
 
-def discounted(tokens_per_s: float, sites: Iterable[set[str]]) -> float:
-    """The rate by which to compare a ring with others when there are drafts. `sites` has those of each stage."""
-    return tokens_per_s / _FAR_SHARDS if any(len(each) > 1 for each in sites) else tokens_per_s
-
-
 def drafted_rate(ring: Candidate, model: ModelSpec) -> float:
-    """The tokens/s of one stream with drafts, `discounted`, by which rings of different shapes are compared."""
-    return discounted(expected(ring, model).tokens_per_s, ({node.site for node in each.nodes} for each in ring.fits))
+    """The tokens/s of one stream with drafts, by which rings of different shapes are compared."""
+    return expected(ring, model).tokens_per_s
 
 
 def quickest(chosen: Candidate, others: Iterable[Candidate], model: ModelSpec) -> Candidate:

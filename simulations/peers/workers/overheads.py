@@ -16,10 +16,7 @@ class WorkerOverheads(NamedTuple):
     start_s: float = 0.02
     #: What a stage takes to receive a batch from another one, and to send it on.
     hop_s: float = 0.0
-    #: What each all-reduce of llama.cpp on a CPU takes beside its link's time: the graph stops, and waits for the shard
-    #: that is late. For accelerators the cost model has `GRAPH_SPLITS_S`.
-    cpu_all_reduce_s: float = 0.0
 
 
 #: As `python -m benchmarks.jobs.truth` found them, with llama.cpp on two Skylake cores.
-MEASURED: Final = WorkerOverheads(preload_s=2.5, start_s=START_S, hop_s=1e-3, cpu_all_reduce_s=300e-6)
+MEASURED: Final = WorkerOverheads(preload_s=2.5, start_s=START_S, hop_s=1e-3)

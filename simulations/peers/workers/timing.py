@@ -7,7 +7,6 @@ rank 0 begins no step while another shard could not take part in it.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from functools import cached_property
 from itertools import permutations
 
 from mesh.protocol.assignment import Assignment
@@ -94,20 +93,9 @@ class SimulatedGroup:
             self._worker.spend(self._worker.world.overheads.hop_s)
         if self._pipes:
             slowest = max(busy * slowdowns.get(device, 1.0) for device, busy in self._busy.items())
-            waiting_s = step.all_reduce_s + self._stops_s + step.compute_s * (slowest - own)
+            waiting_s = step.all_reduce_s + step.compute_s * (slowest - own)
             self._worker.spend(waiting_s)
             self.spent_s += waiting_s
-
-    @cached_property
-    def _stops_s(self) -> float:
-        """The `cpu_all_reduce_s` of all the all-reduces of a step."""
-        world, stage = self._worker.world, self._stage
-        form = self._model.format(stage.rank0.held)
-        kinds = {device.name: device.kind for device in world.sites[stage.rank0.site].devices}
-        if form is None or form.sharding is None or kinds[stage.rank0.device] != "cpu":
-            return 0.0
-        all_reduces = (stage.end - stage.start) * form.sharding.all_reduces(len(stage.shards))
-        return all_reduces * world.overheads.cpu_all_reduce_s
 
     def _cost(self) -> StageCost:
         world = self._worker.world

@@ -26,7 +26,7 @@ from topology.explain.plan_reasons import USES_RESERVE
 from topology.model import GGML
 from topology.placement import may_fetch_draft
 from topology.plan import device_of
-from topology.search.drafted import assumed_chance, billions, discounted, rough_gain
+from topology.search.drafted import assumed_chance, billions, rough_gain
 from topology.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)
@@ -104,11 +104,7 @@ def crowding(plain: Plan, drafted: Plan) -> str:
 
 def objection(plain: Plan, drafted: Plan) -> str:
     """Why a job is better off with the plan `plain` than with a draft model and the plan `drafted`; else empty."""
-
-    def rate(plan: Plan, tokens_per_s: float) -> float:
-        return discounted(tokens_per_s, ({shard.site for shard in each.shards} for each in plan.stages))
-
-    gain = rate(drafted, drafted.predicted.drafted_tokens_per_s) / rate(plain, plain.predicted.tokens_per_s)
+    gain = drafted.predicted.drafted_tokens_per_s / plain.predicted.tokens_per_s
     pays = gain >= worth(plain, len(drafted.stages))
     return crowding(plain, drafted) or ("" if pays else f"it would gain only {max(gain - 1, 0):.0%}")
 
