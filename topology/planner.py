@@ -58,6 +58,7 @@ def partition(
     running: Sequence[RunningJob] = (),
     evictable: Sequence[RunningJob] | None = None,
     margin: float | None = None,
+    streams: int = 0,
 ) -> Plan:
     """Split a model over the devices of a mesh, so that it best meets the constraints.
 
@@ -79,6 +80,8 @@ def partition(
         running: Jobs that hold memory. Those of lower priority are evicted if nothing fits otherwise.
         evictable: In place of `running`, if you have your own rules: the jobs that may be evicted, in order.
         margin: The share by which another plan must be better than `previous` to replace it. By default a quarter.
+        streams: How many streams `previous` is serving, if you look for a faster plan. Plans are then compared under
+            that load, and may take a further site to relieve a device that has a `slowdown`.
 
     Returns:
         The plan with its `stages`, its `predicted` speed, the reasons in `why`, and the jobs that it `displaces`.
@@ -108,7 +111,7 @@ def partition(
     def place(mesh: Snapshot, variant: ModelSpec, wanted: Constraints) -> Plan:
         # 1. Check the request, and settle the formats of the weights and the size of the KV caches.
         request = _checked_request(mesh, variant, wanted, strategy=strategy, origin=origin, previous=previous)
-        request = request if margin is None else replace(request, margin=margin)
+        request = replace(request, margin=request.margin if margin is None else margin, streams=streams)
 
         # 2. Search the graph. Group near devices into stages, order the stages into the ring with the least latency,
         #    and split the layers by speed within memory. Keep the best ring, and add its standbys and replicas.

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Final
 
 from topology.constraints import Constraints
@@ -34,9 +34,10 @@ from topology.replan.keep import STAY, can_serve, kept, steadiest, unchanged
 from topology.replan.nearby import WORK, around
 from topology.replan.prefer import already_there, has_cached_parts
 from topology.replan.standby import place
+from topology.replan.streams import shifted, streamed_value
 from topology.search import dtypes
 from topology.search.draft_stages import is_shaped_by_drafts, lengthened, shortened, unsharded
-from topology.search.drafted import arranged, drafted_value, quickest
+from topology.search.drafted import arranged, quickest
 from topology.search.formats import LEFT_OUT, changed, held_by, preferred
 from topology.search.host_experts import with_host_experts
 from topology.search.prefill_split import evened_for_prompts
@@ -82,6 +83,8 @@ class PlanRequest:
     mesh: Snapshot | None = None
     #: The share by which a plan must be better than one that keeps all weights of `previous` in place.
     margin: float = STAY
+    #: How many streams `previous` is serving, if it is planned again for speed; else 0.
+    streams: int = 0
 
     @cached_property
     def disks(self) -> Disks:
@@ -349,9 +352,8 @@ def gain(request: PlanRequest, chosen: Candidate) -> float:
     held = {f"{shard.site}/{shard.host}": shard.held for shard in previous.shards if shard.host} | held
     search = request.search(request.network(requested, reserve=False, dtypes=held), requested)
     objective = requested.effective_objective
-    own = drafted_value(chosen, request.model, objective)
-    shares = (drafted_value(ring, request.model, objective) / own - 1 for ring in unchanged(search, previous))
-    return min(shares, default=0.0)
+    score = partial(streamed_value, model=request.model, objective=objective, streams=request.streams)
+    return min((score(present) / score(chosen) - 1 for present in unchanged(search, previous)), default=0.0)
 
 
 def _solve_on_network(
@@ -515,10 +517,14 @@ def _single_ring(request: PlanRequest, search: SiteSearch, best: Candidate) -> S
     extra: tuple[str, ...] = ()
     chosen = best
     if previous is not None:
-        alike = kept(search, previous, best, request.disks)
+        remedies = _remedies(request, search, previous, best) if request.streams else [best]
+        best = remedies[0]
+        alike = [*kept(search, previous, best, request.disks), *remedies[1:]]
         if request.strategy == "pipeline":  # the previous plan may be of another strategy
             alike = [kept_ring for kept_ring in alike if all(len(stage.shards) == 1 for stage in kept_ring.stages)]
-        chosen, extra = steadiest(search, best, alike, previous, request.disks, stay=request.margin)
+        chosen, extra = steadiest(
+            search, best, alike, previous, request.disks, stay=request.margin, streams=request.streams
+        )
     else:
         chosen, extra = already_there(request.snapshot, search, best, request.disks)
         # Another arrangement gives every site other layers, which counts where sites have cached only their own.
@@ -543,6 +549,25 @@ def _single_ring(request: PlanRequest, search: SiteSearch, best: Candidate) -> S
     if solution is None:
         return None
     return replace(solution, archive=archive, extra=extra, ring_reasons=ring_reasons)
+
+
+def _remedies(request: PlanRequest, search: SiteSearch, previous: Plan, best: Candidate) -> list[Candidate]:
+    """The rings that may make a serving ring faster, the best under its streams first.
+
+    They are the search's `best`, and that and the present ring with their layers shifted. The fewest sites may be the
+    slow ones, so a ring that would stay on a slow device may also take more.
+    """
+    constraints = search.constraints
+    objective = constraints.effective_objective
+    slow = {f"{site.name}/{d.name}" for site in request.snapshot.sites for d in site.devices if d.slowdown > 1}
+    rings = [best]
+    if objective == "fewest_sites" and slow & _devices(best):
+        wider = request.search(search.network, replace(constraints, objective="latency"), FRONT_WORK, like=search)
+        rings += filter(None, [wider.run().best])
+    present = unchanged(search, previous)[:1]
+    shifts = [shift for ring in (*rings, *present) for shift in shifted(search.assembler, ring) if search.meets(shift)]
+    score = partial(streamed_value, model=search.model, objective=objective, streams=request.streams)
+    return sorted([*rings, *shifts], key=score)
 
 
 def with_quickest_ring(request: PlanRequest, solution: Solution) -> Solution:

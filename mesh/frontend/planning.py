@@ -49,6 +49,7 @@ class MakePlan(_PlannerRequest[Plan]):
     running: list[RunningJob]
     measured: MeasuredRing | None
     margin: float | None = None
+    streams: int = 0
 
     def run(self) -> Plan:
         """Search for the best plan. Raises TopologyError."""
@@ -64,6 +65,7 @@ class MakePlan(_PlannerRequest[Plan]):
             origin=self.origin,
             evictable=self.running,
             margin=self.margin,
+            streams=self.streams,
         )
 
 

@@ -36,7 +36,7 @@ from mesh.models.blocks.manifest import Manifest
 from mesh.models.blocks.presence import HAVE_FILE, LOCK_FILE, MANIFEST_FILE, NAME_FILE
 from mesh.models.remote.listing import Listing
 from mesh.weights.disk import free_bytes, has_holes, punch_hole
-from mesh.weights.eviction import REST, Disk, Piece, ring_limit, room, spare_room, victims
+from mesh.weights.eviction import FORMER_S, REST, Disk, Piece, ring_limit, room, spare_room, victims
 from mesh.weights.pieces import Layout, bytes_of, mask_of, run_mask, runs_of
 
 logger = logging.getLogger("mesh.weights")
@@ -271,6 +271,8 @@ class WeightsCache:
         #: By root hash: the mask of the blocks that workers have loaded, and the runs of layers that other sites hold.
         self.loaded: Mapping[bytes, int] = {}
         self.elsewhere: Mapping[bytes, Sequence[tuple[int, int]]] = {}
+        #: What `loaded` was before each recent change, with the monotonic time of that change.
+        self._formerly_loaded: list[tuple[float, Mapping[bytes, int]]] = []
         self._claims: dict[Hashable, _Claim] = {}
         self._pins: list[bytes] = []
         for home in sorted(path.iterdir()) if path.is_dir() else ():
@@ -334,6 +336,20 @@ class WeightsCache:
     def _has_holes(self) -> bool:
         return has_holes(self.path)
 
+    def note_loaded(self, loaded: Mapping[bytes, int]) -> None:
+        """Replace `loaded`. The blocks that drop out of it become former layers."""
+        now = time.monotonic()
+        recent = [(at_s, masks) for at_s, masks in self._formerly_loaded if now < at_s + FORMER_S]
+        self._formerly_loaded = [*recent, (now, self.loaded)]
+        self.loaded = loaded
+
+    def _former(self, root: bytes) -> int:
+        mask = 0
+        for at_s, masks in self._formerly_loaded:
+            if time.monotonic() < at_s + FORMER_S:
+                mask |= masks.get(root, 0)
+        return mask
+
     def pieces(self, wanted: _Claim | None = None) -> dict[Piece, int]:
         """All present blocks as the rules of eviction see them, each piece with its mask."""
         found: dict[Piece, int] = {}
@@ -351,13 +367,15 @@ class WeightsCache:
             model.have.mask,
             spare=model.spare,
             kept=kept,
+            former=self._former(root),
             used_at=_used_at(model),
             is_elsewhere=lambda layer: runs is None or any(start <= layer < end for start, end in runs),
         )
         if self._has_holes:
             return pieces
         is_spare, is_last = all(each.is_spare for each in pieces), any(each.is_last_copy for each in pieces)
-        return {Piece(root, REST, model.bytes, _used_at(model), is_spare, is_last, bool(kept)): model.have.mask}
+        whole = Piece(root, REST, model.bytes, _used_at(model), is_spare, is_last, bool(kept))
+        return {whole._replace(is_former=bool(self._former(root))): model.have.mask}
 
     def keep(self, model: CachedModel, blocks: Iterable[int], key: Hashable) -> None:
         """Protect those of `blocks` that are present until `settle(key)`. A ring needs them, so none stays spare."""

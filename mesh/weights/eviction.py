@@ -23,6 +23,8 @@ Rules:
    a model loses its last layer first, so that its layers stay consecutive.
 6. Last copies go after all others, because no site could send them again. They leave only while the needed layers would
    not fit by rule 2, or while the unneeded last copies alone exceed the plain limit.
+7. Layers that a worker has unloaded in the last 15 minutes are *former* layers. A ring that has moved may come back to
+   them, so they go just before the last copies, and count among those in rule 6.
 
 Example: a cache has 40 GiB and its disk has 60 GiB free, so the plain limit is 50 GiB. Needed layers, spare copies,
 obsolete layers and last copies take 10 GiB each. A load of 15 GiB evicts 5 GiB of spare copies (rule 5). A load of
@@ -41,6 +43,8 @@ MIN_MARGIN_BYTES: Final = 2 << 30
 MAX_MARGIN_BYTES: Final = 20 << 30
 #: The `Piece.layer` of all that is outside a model's layers: headers, small files, the embedding and the LM head.
 REST: Final = -1
+#: Rule 7. It outlasts the trial of a move (`mesh.daemon.owner.planning.move_rules`).
+FORMER_S: Final = 900.0
 #: Published figures keep this many binary digits, so they move in steps of 2 to 3 %.
 _DIGITS: Final = 6
 
@@ -63,6 +67,7 @@ class Piece(NamedTuple):
     is_spare: bool = False
     is_last_copy: bool = False
     is_kept: bool = False
+    is_former: bool = False
 
 
 def plain_limit(disk: Disk) -> int:
@@ -102,8 +107,8 @@ def victims(disk: Disk, pieces: Iterable[Piece], need: int, *, spare: bool = Fal
     evictable_bytes = sum(piece.bytes for piece in evictable)
     chosen = []
     for piece in evictable:
-        # Last copies are sorted last, so from the first of them on, `evictable_bytes` counts only those (rule 6).
-        counted_bytes = evictable_bytes if piece.is_last_copy else size
+        # These are sorted last, so from the first of them on, `evictable_bytes` counts only them (rules 6 and 7).
+        counted_bytes = evictable_bytes if piece.is_last_copy or piece.is_former else size
         if size <= ring_limit(disk) and counted_bytes <= plain_limit(disk):
             break
         chosen.append(piece)
@@ -112,9 +117,9 @@ def victims(disk: Disk, pieces: Iterable[Piece], need: int, *, spare: bool = Fal
     return chosen
 
 
-def _eviction_order(piece: Piece) -> tuple[bool, bool, float, bytes, int]:
+def _eviction_order(piece: Piece) -> tuple[bool, bool, bool, float, bytes, int]:
     # A model shrinks from its end, so its layers stay one run, and `REST`, which each of them needs, goes after them.
-    return piece.is_last_copy, not piece.is_spare, piece.used_at, piece.root, -piece.layer
+    return piece.is_last_copy, piece.is_former, not piece.is_spare, piece.used_at, piece.root, -piece.layer
 
 
 def coarse(count: int) -> int:

@@ -51,7 +51,7 @@ class Layout:
         self._layers[REST] |= unassigned
 
     def pieces(
-        self, have: int, *, spare: int, kept: int, used_at: float, is_elsewhere: Callable[[int], bool]
+        self, have: int, *, spare: int, kept: int, former: int, used_at: float, is_elsewhere: Callable[[int], bool]
     ) -> dict[Piece, int]:
         """Divide the present blocks by their layer and their standing. Returns each piece with its mask."""
         last = 0
@@ -61,9 +61,9 @@ class Layout:
         found = {}
         for layer, whole in sorted(self._layers.items()):
             own, have = have & whole, have & ~whole
-            for flags in product((False, True), repeat=3) if own else ():
+            for flags in product((False, True), repeat=4) if own else ():
                 mask = own
-                for flag, marked in zip(flags, (spare, last, kept), strict=True):
+                for flag, marked in zip(flags, (spare, last, kept, former), strict=True):
                     mask &= marked if flag else ~marked
                 if mask:
                     found[Piece(self._manifest.root, layer, bytes_of(self._manifest, mask), used_at, *flags)] = mask

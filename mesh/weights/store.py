@@ -362,7 +362,7 @@ class Store:
             if (model := self._cache.models.get(root)) is not None:
                 blocks = wanted(model.manifest, Assignment.from_dict(part), cut=False)
                 loaded[root] = loaded.get(root, 0) | mask_of(model.manifest, blocks)
-        self._cache.loaded = loaded
+        self._cache.note_loaded(loaded)
         self._publish_changes()
 
     async def remove(self, roots: Sequence[bytes]) -> int:

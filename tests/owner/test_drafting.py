@@ -86,7 +86,7 @@ async def test_one_that_was_found_gives_way_where_it_gains_little_after_a_loss(
             plan = await planning.plan(info)
             planning._ring.amend_plan(replace(plan, stages=plan.stages[::-1]))
 
-            async def make(found, avoid, taken, freed, plan=plan):
+            async def make(found, avoid, taken, freed, terms, plan=plan):
                 rate = 7.0 if found.draft is None else drafted
                 return replace(plan, predicted=replace(plan.predicted, tokens_per_s=7.0, drafted_tokens_per_s=rate))
 

@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.requests.pace import Pace
 from mesh.daemon.owner.requests.replicas import Replicas
 from mesh.daemon.owner.requests.router import RequestRouter
 from mesh.daemon.owner.ring_state import ReplicaState
@@ -28,6 +29,7 @@ class Ready:
     """The requests of a ring."""
 
     slowdown = 1.0
+    pace = None
 
     def __init__(self, job, *live):
         self.job, self.live = job, live
@@ -96,6 +98,17 @@ def test_a_ring_with_a_slow_device_gets_requests_only_when_the_other_is_as_much_
     router = RequestRouter(job, own, replicas, grow=None)
     assert router.choose() is ring.serving
     ring.serving.live = (1, 2, 3)
+    assert router.choose() is own
+
+
+def test_measured_paces_override_planned_shares_unless_load_explains_them():
+    replicas, job = rings(0.25)
+    own, (ring,) = ready(), replicas
+    router = RequestRouter(job, own, replicas, grow=None)
+    ring.serving.pace = Pace(0.1, streams=1, noise=0)
+    own.pace = Pace(0.3, streams=1, noise=0)
+    assert router.choose() is ring.serving
+    own.pace = Pace(0.3, streams=4, noise=0)
     assert router.choose() is own
 
 

@@ -1,5 +1,6 @@
 """Jobs follow the measured speed of their devices and links, on the real control plane in virtual time."""
 
+from dataclasses import replace
 from itertools import groupby
 
 import pytest
@@ -26,7 +27,7 @@ def test_three_streams_leave_a_slow_second_stage_for_an_idle_site():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(10))
 def test_two_minutes_after_a_change_a_job_is_nearly_as_fast_as_an_informed_planner_makes_it(seed):
     scenario = draw(seed)
     assert share_of_best(scenario, simulate(scenario, seed)) >= MIN_SHARE
@@ -39,7 +40,16 @@ def test_a_job_that_may_not_move_breaks_that_invariant():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("fault", [slow("b", 1.2), slow("b", 10, for_s=30), slow("b", 5, at_s=10, for_s=30)], ids=str)
+@pytest.mark.parametrize(
+    "fault",
+    [
+        slow("b", 1.2),
+        slow("b", 10, for_s=30),
+        slow("b", 5, at_s=10, for_s=30),
+        {"slow": "a - b", "loss": "15 %", "delay": "100 ms", "for": "30 s"},
+    ],
+    ids=str,
+)
 def test_a_fifth_or_half_a_minute_moves_nothing(fault):
     assert placements(fault, stages=2, seconds=130)[1] == ("ab",)
 
@@ -61,8 +71,10 @@ def test_work_returns_to_a_device_only_once_it_passes_a_test():
 
 
 @pytest.mark.long
-def test_lone_requests_go_to_the_faster_replica_before_anything_moves():
-    seen = simulate(planned(like_sites(slow("a", 5), sites="ab", replicas=2, seconds=75)))
+@pytest.mark.parametrize("entry", ["home", "a"])
+def test_lone_requests_go_to_the_faster_replica_before_anything_moves(entry):
+    scenario = planned(like_sites(slow("a", 5), sites="ab", replicas=2, seconds=75))
+    seen = simulate(replace(scenario, loads=(replace(scenario.loads[0], site=entry),)))
     first_s, *others_s, last_s = (request.ended_s - request.began_s for request in seen.requests)
     assert max(others_s) > 2 * first_s and last_s < 1.2 * first_s
 

@@ -162,3 +162,21 @@ def test_a_short_queue_starts_no_transfer_of_hours_for_a_replica():
 @pytest.mark.parametrize(("reload_s", "waits_s"), [(1, 0), (100, 10), (3600, 15)])
 def test_survivors_wait_briefly_for_a_lost_site_only_before_a_long_reload(reload_s, waits_s):
     assert rules.patience_s(reload_s) == waits_s
+
+
+def slowed(healthy, slowdown):
+    return replace(healthy, devices=(replace(healthy.devices[0], slowdown=slowdown),))
+
+
+def test_layers_at_hand_shift_before_a_slow_device_is_left_over_a_home_line(running):
+    snapshot = mesh(site("a", (0, 80), gb=128), slowed(site("b", (40, 80)), 5), site("c"))
+    first = partition(snapshot, MODEL, previous=running, margin=0.1, streams=1)
+    assert first.sites == ("a", "b") and first.stages[0].end == 58  # all that a holds
+    assert partition(snapshot, MODEL, previous=first, margin=0.1, streams=1).sites == ("a", "c")
+
+
+def test_a_job_takes_more_sites_if_the_only_one_that_holds_it_alone_is_slow():
+    large, others = site("a", (0, 80), gb=200), (site("b"), site("c"))
+    alone = partition(mesh(large, *others), MODEL)
+    assert alone.sites == ("a",)
+    assert partition(mesh(slowed(large, 5), *others, rate=1e9), MODEL, previous=alone, streams=1).sites == ("b", "c")

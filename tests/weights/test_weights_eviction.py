@@ -82,6 +82,17 @@ async def test_spare_layers_go_first_unless_a_ring_has_needed_them_or_they_are_t
         assert s.layers() == {"one": left, "two": [[0, 1]]}
 
 
+async def test_layers_that_a_ring_has_just_left_stay_for_its_way_back(tmp_path):
+    assert victims(Disk(40 * GB, 60 * GB), [Piece(b"m", 0, 40 * GB, is_former=True)], 30 * GB) == []
+    async with shop(tmp_path, 17 << 19) as s:
+        await s.get("one", 0, 2)
+        await s.get("one", 2, 4)
+        await s.tell(NoteLoaded([(s.roots["one"], assignment(2, 4))]))
+        await s.tell(NoteLoaded([]))
+        await s.get("two", 0, 1, elsewhere=[(s.roots["one"], [(0, 4)])])
+        assert s.layers()["one"] == [[2, 4]]
+
+
 async def test_a_file_system_without_holes_evicts_whole_models(tmp_path, monkeypatch):
     monkeypatch.setattr("mesh.weights.cache.has_holes", lambda folder: False)
     async with shop(tmp_path, 10 << 20) as s:

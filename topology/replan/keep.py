@@ -17,20 +17,24 @@ from topology.network.network_model import Group, Node
 from topology.plan import SLOT, Plan, Shard, Stage, Standby, device_of
 from topology.replan.cached import following
 from topology.replan.loaded import LoadedWeights
-from topology.search.drafted import drafted_value
+from topology.replan.streams import streamed_value
 from topology.search.fold import halves
 from topology.search.rings.candidate import Candidate
 from topology.search.rings.objective import sort_key
 from topology.search.site_search import SiteSearch
 from topology.weights.disks import Disks
 from topology.weights.estimate import Estimate, time_to_serve
-from topology.weights.rules import fetches_first, is_clearly_sooner, is_much_sooner, tolerance
+from topology.weights.rules import WAITING_HORIZON_S, fetches_first, is_clearly_sooner, is_much_sooner, tolerance
 
 #: A plan that keeps more weights in place may be this much worse than the best: twice the noise of calibration.
 TOLERANCE: Final = 0.10
 #: The tolerance for a plan that keeps all surviving weights. Nothing moves if its devices get 10 % slower and the
 #: others 10 % faster (1.1 / 0.9).
 STAY: Final = 0.25
+#: The tolerance in a move for speed, which should reach 0.9 of the best plan's rate despite the errors of predictions.
+NEARLY_BEST: Final = 0.05
+#: A remedy is at hand if its weights arrive in this share of the time that those of the best plan take.
+_AT_HAND: Final = 0.1
 #: How many boundary positions are tried between two surviving stages, if the ring has several gaps.
 _SPLITS: Final = 3
 #: The budget of each kind of candidate (stretched or refilled) in total stages, and the minimum number of candidates.
@@ -161,15 +165,19 @@ def steadiest(
     disks: Disks,
     *,
     stay: float = STAY,
+    streams: int = 0,
 ) -> tuple[Candidate, tuple[str, ...]]:
     """Choose the candidate that keeps the most weights in place among those nearly as good as `best`.
 
     Also returns a sentence for the plan's reasons. A candidate's tolerance grows with the transfer that it saves
     (`topology.weights.rules`). One that keeps all surviving weights gets the larger tolerance `stay`, because leaving
     it would lose the KV caches as well. A candidate whose weights arrive clearly sooner goes before all others.
+
+    A move for speed gives its ring's `streams`. Before a long transfer it takes a remedy at hand, if that gains enough.
     """
     objective = search.constraints.effective_objective
-    value = partial(drafted_value, model=search.model, objective=objective)
+    value = partial(streamed_value, model=search.model, objective=objective, streams=streams)
+    nearly = NEARLY_BEST if streams else TOLERANCE
     loaded = LoadedWeights(search, previous)
     present = set(_nodes(search, previous))
     left = sum(size for key, size in loaded.bytes_by_device.items() if key in present)
@@ -182,7 +190,7 @@ def steadiest(
             continue  # too slow, however many weights it keeps
         own = estimate(candidate.stages)
         everything = loaded.kept_bytes(candidate) >= left * (1 - 1e-9) and previous.objective == objective
-        margin = (stay if everything else TOLERANCE) + tolerance(moving_s - _moving_s(own), is_serving=is_serving)
+        margin = (stay if everything else nearly) + tolerance(moving_s - _moving_s(own), is_serving=is_serving)
         # A ring that moves anyway should suit many streams too, and those wait for its slowest stage.
         is_lopsided = is_serving and not everything and candidate.slowest_s > best.slowest_s * (1 + STAY + margin)
         if value(candidate) <= value(best) * (1 + margin) and not is_lopsided:
@@ -191,6 +199,11 @@ def steadiest(
     close = [candidate for candidate, seconds in transfers_s if not is_clearly_sooner(least_s, seconds)]
     running = _workers(previous.stages)
     chosen = max(close, key=lambda c: (round(loaded.kept_bytes(c)), len(running & _workers(c.stages)), -close.index(c)))
+    if streams and least_s > WAITING_HORIZON_S:
+        present_value = min(map(value, unchanged(search, previous)), default=0.0)
+        gaining = (ring for ring in candidates if value(ring) * (1 + stay + STAY) < present_value)
+        at_hand = (ring for ring in gaining if disks.transfer(ring.stages).seconds <= _AT_HAND * least_s)
+        chosen = min(at_hand, key=value, default=chosen)
     line = f"{loaded.kept_bytes(chosen) / loaded.whole_bytes:.0%} of the layer weights stay where they are"
     if chosen is not best:
         worse = max(value(chosen) / value(best) - 1, 0.0)

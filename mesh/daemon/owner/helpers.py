@@ -121,13 +121,23 @@ class Helpers:
         running: Iterable[RunningJob],
         measured: MeasuredRing | None = None,
         margin: float | None = None,
+        streams: int = 0,
     ) -> Plan:
         """Run the planner (`topology.partition`) in a helper process. Raises TopologyError.
 
         `measured` corrects the speeds of the snapshot's devices.
         """
         request = MakePlan(
-            snapshot, model, dict(constraints.to_dict()), strategy, previous, origin, list(running), measured, margin
+            snapshot,
+            model,
+            dict(constraints.to_dict()),
+            strategy,
+            previous,
+            origin,
+            list(running),
+            measured,
+            margin,
+            streams,
         )
         return await self._insist(request, TopologyError, f"the plan of {model.name} could not be computed")
 

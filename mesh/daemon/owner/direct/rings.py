@@ -29,6 +29,7 @@ from mesh.daemon.owner.requests.request import EventSink, Request, check_options
 from mesh.daemon.owner.requests.router import serve_all
 from mesh.daemon.owner.requests.streams import Events, JobMoved, RequestStreams
 from mesh.daemon.owner.ring_state import wire_epoch
+from mesh.daemon.owner.state.speed import slow_devices
 from mesh.daemon.owner.succession.record import RecordedJob
 from mesh.daemon.owner.succession.successor import Adopt
 from mesh.errors import JobFailed, MeshError, RequestError
@@ -197,6 +198,8 @@ class DirectRings:
             ring
             for (site, name), ring in self._rings.items()
             if (site, job_of_ring(name)) == (owner, message.job) and ring.job.is_ready
+            # Only the owner knows whether another ring is faster.
+            if ring.job.plan is not None and not slow_devices(ring.job.plan, self._view.recent())
         ]
         is_metered = user.quota.requests or user.quota.tokens_per_minute  # only the owner sees all of a user's requests
         if not rings or is_metered or message.received:

@@ -1,22 +1,21 @@
-"""Which changes of the mesh make it worth planning a running job again. Pure: snapshots and times in, reasons out."""
+"""Finds the lasting changes in what gossip says of the mesh: rules 1 and 4 of `move_rules`. Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
 
-from mesh.daemon.owner.planning.move_rules import REMEMBERED_S, STEADY_S, steady_s
+from mesh.daemon.owner.planning.move_rules import FACTOR, REMEMBERED_S, STEADY_S, steady_s
 from topology import Plan
 from topology.cost.stage import WIRED_RTT_S
 from topology.snapshot import Snapshot
 
-#: A metric has changed when it rises or falls by this factor. Noise stays below that (`mesh.daemon.host.slowdown`).
-FACTOR: Final = 1.5
 #: Shorter round trips count as equal: a busy daemon adds as much.
 MIN_RTT_S: Final = 0.005
-#: A slowdown of less than this age delays the other changes.
-_PASSING_S: Final = STEADY_S * 2 / 3
+#: A new speed of less than this age delays the other changes.
+_PASSING_S: Final = STEADY_S * 3 / 4
 _SLOWER: Final = "has become slower"
+_FASTER: Final = "has become faster"
 
 
 class _Figure(NamedTuple):
@@ -27,6 +26,8 @@ class _Figure(NamedTuple):
 
     rose: str
     fell: str
+    #: The factor by which the metric has to change.
+    factor: float = FACTOR
 
 
 class Changes:
@@ -49,18 +50,28 @@ class Changes:
         for figure, value, unseen in figures:
             before = self._usual.get(figure, value if first and figure.rose else unseen)
             usual[figure] = before if figure.fell else min(before, value)
-            if figure.rose and value > 0 and value >= before * FACTOR:
+            if figure.rose and value > before and value >= before * figure.factor:
                 reasons.append(figure.rose)
-            elif figure.fell and before > 0 and value <= before / FACTOR:
+            elif figure.fell and value < before and value <= before / figure.factor:
                 reasons.append(figure.fell)
         self._since = {reason: self._since.get(reason, now) for reason in reasons}
-        wait_s = steady_s(sum(now - at < REMEMBERED_S for at in self._moves_s))
-        # A plan for one change would also act on a slowdown that may yet pass.
-        if any(reason.endswith(_SLOWER) and now - since < _PASSING_S for reason, since in self._since.items()):
-            wait_s += _PASSING_S
+        wait_s = self.wait_s(now) + (_PASSING_S if self.may_pass(now) else 0.0)
         due = [reason for reason, since in self._since.items() if now - since >= wait_s]
         self._usual = {figure: value for figure, value, _ in figures} if due else usual
         return due[0] if due else ""
+
+    def wait_s(self, now: float) -> float:
+        """How long a change has to last."""
+        return steady_s(sum(now - at < REMEMBERED_S for at in self._moves_s))
+
+    def may_pass(self, now: float) -> bool:
+        """Whether a speed has only just changed. A plan that is made for any other reason would act on that too."""
+        young = (reason for reason, since in self._since.items() if now - since < _PASSING_S)
+        return any(reason.endswith((_SLOWER, _FASTER)) for reason in young)
+
+    def has_slowed_at(self, now: float) -> bool:
+        """Whether the `look` at this time was the first to find something slower."""
+        return any(reason.endswith(_SLOWER) and since == now for reason, since in self._since.items())
 
     def note_move(self, now: float) -> None:
         """Record a migration, after which changes may have to last longer."""
@@ -76,13 +87,14 @@ def _figures(snapshot: Snapshot, plan: Plan, lost: Collection[str]) -> Iterator[
     for name, site in usable.items():
         for device in site.devices:
             key = f"{name}/{device.name}"
-            yield _Figure(f"{key} {_SLOWER}", f"{key} has become faster"), device.slowdown, 1.0
+            # The device's site has taken the noise out already.
+            yield _Figure(f"{key} {_SLOWER}", f"{key} {_FASTER}", factor=1.0), device.slowdown, 1.0
             available_bytes = min(device.memory_bytes, device.free_bytes + held_bytes.get(key, 0))
             yield _Figure(f"{key} is available", ""), available_bytes, 0
     may_shard = plan.objective == "latency" and any(form.sharding for form in plan.model.formats)
     for link in snapshot.links:
         if link.source in used and link.target in usable and link.reachable:
             path, rtt_s = f"the path from {link.source} to {link.target}", max(link.rtt_s, MIN_RTT_S)
-            yield _Figure(f"{path} {_SLOWER}", f"{path} has become faster"), rtt_s, rtt_s
+            yield _Figure(f"{path} {_SLOWER}", f"{path} {_FASTER}"), rtt_s, rtt_s
             if may_shard and not plan.has_ggml_shards:  # a peer that has just started seemed far when the plan was made
                 yield _Figure("", f"{path} is short enough for shards"), link.rtt_s >= WIRED_RTT_S, True

@@ -8,19 +8,18 @@ from typing import Final
 
 import trio
 
-from mesh.daemon.owner.planning.changes import FACTOR
-from mesh.daemon.owner.planning.move_rules import is_link_slow
+from mesh.daemon.owner.planning.links import MetLinks
+from mesh.daemon.owner.planning.move_rules import FACTOR
 from mesh.daemon.owner.requests.manager import RequestManager
 from mesh.daemon.owner.requests.pace import Pace
 from mesh.daemon.owner.requests.pass_log import PassLog
 from mesh.daemon.owner.ring_state import RingState
 from mesh.daemon.owner.state.speed import slow_devices
 from topology.cache_size import smallest
-from topology.network.encodings import coded_bytes
 from topology.plan import Plan
 from topology.replan.measured import MeasuredRing
 from topology.search.draft_stages import is_shaped_by_drafts
-from topology.snapshot import Link, Snapshot
+from topology.snapshot import Snapshot
 
 #: How often at most the plan's figures are replaced: each change goes to the job's watchers and successors.
 AMEND_S: Final = 5.0
@@ -37,11 +36,7 @@ class Learning:
         self._ring = ring
         self._serving = serving
         self._amended_s = -math.inf
-        #: For each pair of sites with a slow link: the round trip that frames met, and when they last did.
-        self._met_rtts_s: dict[frozenset[str], tuple[float, float]] = {}
-        #: The least time that each link of the ring was expected to take in the epoch `_expected_in`.
-        self._expected_s: dict[tuple[str, str], float] = {}
-        self._expected_in = 0
+        self.links = MetLinks()
         self._has_compared = self._lacks_drafter = False
         #: The highest acceptance rate to plan with. Counted rates flatter a drafter, whose doubtful drafts stay unsent.
         self.max_chance = 1.0
@@ -54,8 +49,18 @@ class Learning:
 
     @property
     def pace(self) -> Pace | None:
-        """The ring's pace in this epoch, unless it has had too few tokens, or none for long."""
-        return self._serving.paces.pace if trio.current_time() < self._serving.last_token_s + FORGET_S else None
+        """The ring's pace on its present devices and speeds, unless it has had too few tokens, or none for long."""
+        return self._serving.pace
+
+    @property
+    def last_pace(self) -> Pace | None:
+        """The latest pace that the ring has had anywhere, which tells its noise and its load."""
+        return self._serving.paces.last_pace
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the ring has no request."""
+        return not self._serving.live
 
     @property
     def positions(self) -> int:
@@ -67,48 +72,21 @@ class Learning:
         speed, devices = self._ring.speed, slow_devices(plan, snapshot)
         if speed.devices and not devices:
             self._serving.passes = PassLog(len(plan.stages))
+        before = speed.devices, bool(speed.links_s)
         speed.devices = devices
-        # A slow machine is also late to read its frames.
-        speed.links_s = {} if devices else self._watch_links(plan, snapshot)
+        self.links.observe(plan, snapshot, self._serving.paces.last_pass, trio.current_time())
+        if devices:
+            self.links.excuse()
+        speed.links_s = self.links.latencies_s(trio.current_time())
+        speed.links_slowdown = self.links.slowdown(trio.current_time())
+        if (speed.devices, bool(speed.links_s)) != before:
+            self.forget_pace()
         if not speed.line:
             speed.remedy = ""
 
-    def _watch_links(self, plan: Plan, snapshot: Snapshot) -> dict[tuple[str, str], float]:
-        """Remember the links that are slower than their probes. Returns those that have slowed in this epoch."""
-        if (pace := self.pace) is None:
-            return {}
-        if self._expected_in != self._ring.counter:
-            self._expected_in, self._expected_s = self._ring.counter, {}
-        sites = [stage.rank0.site for stage in plan.stages]
-        hops = list(zip(sites, (*sites[1:], sites[0]), strict=True))
-        known = {pair: met for pair, met in self._met_rtts_s.items() if pair not in map(frozenset, hops)}
-        slow_s = {}
-        for hop, stage, frame_s in zip(hops, plan.stages, pace.links_s, strict=False):
-            link = snapshot.link(*hop)
-            if link is None or not link.reachable or link.bandwidth <= 0:
-                continue
-            expected_s = link.rtt_s / 2 + pace.streams * coded_bytes(plan.model, stage.code) / link.bandwidth
-            self._expected_s[hop] = min(expected_s, self._expected_s.get(hop, math.inf))
-            if is_link_slow(frame_s, self._expected_s[hop]):
-                slow_s[hop] = frame_s
-            if is_link_slow(frame_s, expected_s):
-                rtt_s, _ = known.get(frozenset(hop), (link.rtt_s, 0.0))
-                # Plans count half a round trip for each hop, and a ring of two crosses its link twice.
-                added_s = (frame_s - expected_s) * (1 if hop[::-1] in hops else 2)
-                known[frozenset(hop)] = rtt_s + added_s, self._serving.last_token_s
-        self._met_rtts_s = known
-        return slow_s
-
-    def with_met_links(self, snapshot: Snapshot) -> Snapshot:
-        """The snapshot with each link as slow as the ring's frames have lately found it."""
-        now = trio.current_time()
-        rtts_s = {pair: rtt_s for pair, (rtt_s, at) in self._met_rtts_s.items() if now < at + FORGET_S}
-
-        def met(link: Link) -> Link:
-            rtt_s = rtts_s.get(frozenset((link.source, link.target)), 0.0)
-            return replace(link, rtt_s=rtt_s) if rtt_s > link.rtt_s else link
-
-        return replace(snapshot, links=tuple(map(met, snapshot.links))) if rtts_s else snapshot
+    def forget_pace(self) -> None:
+        """Measure the pace anew, because a speed has changed. A move must not be judged by a pace from before that."""
+        self._serving.paces.restart()
 
     def drafts_fail(self) -> bool:
         """Update `max_chance` from a ring that may have stages only for its drafts. Returns whether to plan again."""

@@ -1,23 +1,78 @@
-"""When a serving ring moves for speed. Pure.
+"""When a serving ring moves to become faster. Pure.
 
-A *change* is a new slowdown of a device (`mesh.daemon.host.slowdown`), a new round trip, or new capacity. A move's
-*gain* is the share by which the present plan is predicted worse. A ring's *pace* is the measured time between a
-stream's tokens, and its *noise* is how much that varies.
+Terms
+-----
 
-1. Requests go to faster replicas at once, because that costs nothing (`mesh.daemon.owner.requests.router`).
-2. The ring is planned again once a change has lasted `STEADY_S`, so a slow half minute moves nothing. From the second
-   move in an hour on, each move doubles that time.
-3. Of the plans that are nearly the best, the one that moves the fewest weights is taken (`topology.replan.keep`). So
-   shares and layers shift where that is enough, and otherwise the ring leaves the device.
-4. The gain must exceed a *margin* of twice the noise, or a quarter while no pace is known. It must also make up for the
-   move's pause within `LASTS_S`. For its transfer see `topology.weights.rules`.
-5. A move is a *trial*. If the pace after it is worse by more than the margin, the ring moves back.
-6. Devices that lost a trial get no other for `SHUNNED_S`, unless the ring becomes slower than it was on them.
-7. A link counts with the time that the ring's frames take on it, if that is far more than its probes took.
-8. `rebalance=false` prevents every move but that off a drained site.
+A *ring* is one copy of a job's model on its devices. A *move* gives it other devices, layers or shares while it serves.
 
-Example: a ring takes 100 ms a token, with a noise of 6 %. A move would pause it for 12 s, so it must gain 12 + 2 %. The
-planner predicts 80 ms, and the ring moves. There it takes 130 ms, so it moves back, and stays for half an hour.
+A device's *slowdown* is how many times as long as usual it computes. Its site measures and publishes that figure
+(`mesh.daemon.host.slowdown`), and noise of a fifth does not show in it.
+
+A ring's *pace* is the measured time between two tokens of a stream. Its *noise* is the standard error of that
+measurement, as a share of the pace. Some six seconds of answers, or four separate answers, give a pace.
+
+A move's *gain* is the share by which the planner expects the present plan to be worse than the new one. From 100 ms a
+token to 80 ms is a gain of 25 %. A move's *pause* is the longest time for which it may stop the answers.
+
+A ring goes through these states:
+
+    steady --change--> waiting --it lasts, and a move pays--> fetching --> on trial --not slower--> steady
+                          |                                      |             |
+               it passes, or nothing pays                    it passes      slower: move back
+                          v                                      v             v
+                       steady                                 steady        steady
+
+Noticing
+--------
+
+1. A *change* is any new slowdown or its end, a slow link or its end, a new site, or a missing standby. It is also a
+   round trip, a device's free memory, or the job's first measured steps, if they are off by a factor of 1.5.
+2. A link is *slow* if the ring's frames take 1.5 times as long on it as its probes promised, and that makes a token
+   take a quarter longer. Frames are the judge because probes are small and rare: they miss jitter, loss and a narrowed
+   line. Plans use the frames' time until half an hour after the last slow frame.
+3. New requests prefer a faster replica at once, because that costs nothing (`mesh.daemon.owner.requests.shares`).
+4. The ring is planned again once a change has lasted a minute, so a slow half minute moves nothing. After two moves
+   within an hour the wait is two minutes, after three it is four, and so on, because moves have not helped for long.
+   The job's first measured steps need no wait, because they are an average already.
+
+Choosing
+--------
+
+5. Plans are compared under as many streams as the ring has. Of those that are nearly the best, the one that moves the
+   fewest weights is taken. So shares and layers shift where that is enough, and otherwise the ring leaves the device.
+   If the best plan's weights take over ten minutes to arrive, a remedy at hand comes first (`topology.replan.keep`).
+   A job that asks for throughput is planned for a full load instead, unless one of its devices or links is slow.
+6. The gain must exceed a *margin* of twice the noise, because a smaller gain could not be measured. The margin is at
+   least 10 %, which is the error of predictions, and at most 50 %. It is 25 % for a ring that has never had a pace.
+7. Beyond the margin, the gain must make up for the pause within ten minutes, which is how long a device stays slow on
+   average. An older change is expected to last as long again, so a ring that has stayed is planned again and again.
+   A transfer is no pause, because the ring serves meanwhile (`topology.weights.rules`).
+
+Checking
+--------
+
+8. A move is a *trial*, because predictions can be wrong. If the pace after it is worse than before by more than the
+   margin and than further streams explain, the ring moves back. The former weights are still on disk then
+   (`mesh.weights.eviction`). Without a pace before the move, or within ten minutes after it, the move stands.
+9. A trial judges only what the job asks for. Under the objective cost, the pace is multiplied by the price. Under
+   throughput, balanced and cost, a move stands unless there is a stream for each stage. Under first_token it stands.
+10. Devices that have lost a trial get no other for half an hour, and for twice as long after each further loss. They
+    get one sooner if the ring becomes slower than it was on them.
+
+Exceptions
+----------
+
+11. A ring without requests needs no wait to follow a new calibration, or to compress the frames on a link that has
+    turned out narrow. A busy ring does neither, because that would change the last bits of its answers.
+12. `rebalance=false` prevents all of these moves. Rule 3 still holds, and a ring still leaves a drained or lost site.
+
+Example
+-------
+
+A ring at ams takes 50 ms a token. At 12:00 a game doubles that, and the noise is 6 %. At 12:01 the planner predicts
+80 ms at fra, which is a gain of 25 %. The margin is 12 %, and a pause of 12 s is 2 % of ten minutes. 25 % is more than
+14 %, so the ring moves. At fra it takes 130 ms, which is over 112 ms, so it moves back. It may try a third site, but
+fra only from 12:31 on, or once ams is clearly slower than 130 ms.
 """
 
 from __future__ import annotations
@@ -25,42 +80,78 @@ from __future__ import annotations
 from typing import Final
 
 from mesh.daemon.owner.requests.pace import Pace
+from topology.plan import Plan
 from topology.replan.keep import STAY, TOLERANCE
 
-#: How long a change must last, and how long a move is remembered.
-STEADY_S, REMEMBERED_S = 60.0, 3600.0
-#: How long a slow device stays slow on average (Greyhound, USENIX ATC 2025).
+#: Rules 1 and 2. On a shared host, identical runs differed by a fifth.
+FACTOR: Final = 1.5
+#: Rule 2. Congestion lasts 24 minutes on average (Greyhound, USENIX ATC 2025).
+LINK_REMEMBERED_S: Final = 1800.0
+_LINK_SHARE: Final = 0.25
+#: Rule 4: how long a change must last, and for how long a move counts as recent.
+STEADY_S: Final = 60.0
+REMEMBERED_S: Final = 3600.0
+#: Rules 5 and 9: the objectives that may rightly make a lone stream slower.
+_FOR_FULL_LOAD: Final = ("throughput", "balanced", "cost")
+#: Rule 6.
+_MAX_MARGIN: Final = 0.5
+#: Rule 7, also from Greyhound.
 LASTS_S: Final = 600.0
-#: A trial without enough tokens in this time ends, and the move stands.
-TRIAL_S: Final = 240.0
+#: Rules 8 and 10.
+TRIAL_S: Final = 600.0
 SHUNNED_S: Final = 1800.0
-#: The objectives that the pace measures. A plan for throughput or cost may rightly make each stream slower.
-PACED_OBJECTIVES: Final = ("latency", "fewest_sites")
-#: What a busy machine may add to a frame's time.
-_SCHEDULING_S: Final = 0.02
+
+
+def is_link_slow(met_s: float, promised_s: float, pass_s: float) -> bool:
+    """Rule 2: whether links are slow on which a pass of `pass_s` around the ring has spent `met_s`."""
+    added_s = met_s - promised_s
+    return met_s > FACTOR * promised_s and added_s > _LINK_SHARE * (pass_s - added_s)
 
 
 def steady_s(recent_moves: int) -> float:
-    """How long a change must last after so many moves within `REMEMBERED_S`."""
+    """Rule 4: how long a change must last after so many moves within `REMEMBERED_S`."""
     return STEADY_S * 2.0 ** max(recent_moves - 1, 0)
 
 
+def planned_streams(objective: str, pace: Pace | None, *, is_slow: bool) -> int:
+    """Rule 5: under how many streams plans are compared; 0 for as many as they can take."""
+    if objective in _FOR_FULL_LOAD and not is_slow:
+        return 0
+    return round(pace.streams) if pace else 1
+
+
 def margin(pace: Pace | None) -> float:
-    """The share by which two speeds must differ to be told apart. It is at least the error of calibration."""
-    return STAY if pace is None else min(max(2 * pace.noise, TOLERANCE), 2 * STAY)
+    """Rule 6: the share by which two speeds must differ to be told apart."""
+    return STAY if pace is None else min(max(2 * pace.noise, TOLERANCE), _MAX_MARGIN)
 
 
-def pays(gain: float, pace: Pace | None, pause_s: float) -> bool:
-    """Whether a move with this gain is worth a pause of the ring's answers."""
-    return gain > margin(pace) + pause_s / LASTS_S
+def pays(gain: float, pace: Pace | None, pause_s: float, stayed_s: float = 0.0) -> bool:
+    """Rules 6 and 7: whether a gain is worth a pause, for a ring that has put up with a change for `stayed_s`."""
+    return gain > margin(pace) + pause_s / max(LASTS_S, stayed_s)
+
+
+def replan_in_s(stayed_s: float) -> float:
+    """Rule 7: the time until the next plan of a ring that has put up with a change for `stayed_s`."""
+    return min(max(stayed_s, STEADY_S / 2), LASTS_S)
 
 
 def is_slower(pace: Pace, other: Pace) -> bool:
-    """Whether a pace is worse than another by more than noise and further streams explain."""
-    crowding = max(pace.streams / other.streams, 1.0)
-    return pace.token_s > other.token_s * crowding * (1 + max(margin(pace), margin(other)))
+    """Rule 8: whether a pace is worse than another by more than noise and further streams explain."""
+    return pace.lag_behind(other) > 1 + max(margin(pace), margin(other))
 
 
-def is_link_slow(frame_s: float, expected_s: float) -> bool:
-    """Whether frames take far longer on a link than its probes let expect."""
-    return frame_s > 2 * expected_s + _SCHEDULING_S
+def has_lost(plan: Plan, pace: Pace, former: Plan, former_pace: Pace) -> bool:
+    """Rules 8 and 9: whether the move from the plan `former` to `plan` has lost its trial."""
+    if plan.objective == "first_token":
+        return False
+    if plan.objective in _FOR_FULL_LOAD and round(pace.streams) < len(plan.stages):
+        return False
+    if plan.objective == "cost" and former.predicted.price_per_hour > 0:
+        price_ratio = plan.predicted.price_per_hour / former.predicted.price_per_hour
+        pace = pace._replace(token_s=pace.token_s * price_ratio)
+    return is_slower(pace, former_pace)
+
+
+def shunned_s(lost_trials: int) -> float:
+    """Rule 10: for how long devices get no trial after they have lost so many in a row."""
+    return SHUNNED_S * 2.0 ** (lost_trials - 1)

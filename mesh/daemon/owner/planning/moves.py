@@ -20,16 +20,19 @@ from mesh.daemon.owner.deployment.prefetch import prefetch_beside
 from mesh.daemon.owner.planning.changes import Changes
 from mesh.daemon.owner.planning.drafting import assigned
 from mesh.daemon.owner.planning.dropped import dropped
+from mesh.daemon.owner.planning.encodings import slow_lossless_hop
 from mesh.daemon.owner.planning.estimates import estimate
 from mesh.daemon.owner.planning.former import fits, still_fits
 from mesh.daemon.owner.planning.losses import RingLosses
-from mesh.daemon.owner.planning.move_rules import STEADY_S, margin, pays
-from mesh.daemon.owner.planning.planning import RingPlanner
-from mesh.daemon.owner.planning.trials import Trials
+from mesh.daemon.owner.planning.move_rules import STEADY_S, margin, pays, planned_streams, replan_in_s
+from mesh.daemon.owner.planning.planning import MoveTerms, RingPlanner
+from mesh.daemon.owner.planning.trials import Trials, devices_of
 from mesh.daemon.owner.ring_state import RingState
 from mesh.daemon.owner.state.speed import move_in_words
 from mesh.errors import MeshError
 from topology import Constraints, Plan, TopologyError
+from topology.plan import device_of
+from topology.replan.keep import TOLERANCE
 from topology.search.draft_stages import is_shaped_by_drafts
 from topology.snapshot import Snapshot
 
@@ -53,6 +56,7 @@ class Cause(NamedTuple):
 
 
 _UNDO: Final = Cause("its last move has made it slower", REBALANCING)
+_STILL_SLOW: Final = Cause("another placement is faster", REBALANCING)
 
 
 class Moves:
@@ -82,16 +86,18 @@ class Moves:
         self._pending: tuple[Cause, float] | None = None
         self._backoff = Backoff(AGAIN_S, RECONSIDER_S)
         self._losses_seen = 0
+        #: When gossip or the ring's frames last showed a lasting change.
+        self._changed_s = 0.0
+        #: The last epoch that was planned again for the encoding of a link.
+        self._encoded_in: int | None = None
 
     async def wait(self, info: ModelInfo) -> tuple[Plan, Cause]:
         """Wait until the ring should migrate. Returns the next plan, and the cause of the migration."""
         ring, requested, logged = self._ring, self._ring.wanted, ""
         if requested.rebalance and ring.recovery_log.losses > self._losses_seen:
             self._losses_seen = ring.recovery_log.losses
-            self._pending = (
-                Cause("it has recovered with the weights at hand", REBALANCING),
-                trio.current_time() + STEADY_S,
-            )
+            self._changed_s = trio.current_time()
+            self._plan_in(STEADY_S, Cause("it has recovered with the weights at hand", REBALANCING))
         while True:
             await trio.sleep(LOOK_S)
             assert ring.plan is not None, "a job that serves has a plan"
@@ -101,8 +107,10 @@ class Moves:
             plan = ring.plan
             if (former := self._way_back(plan)) is not None:
                 return former, _UNDO
-            mispredicted = Cause(surprise, REBALANCING) if surprise and requested.rebalance else None
-            if (cause := self._cause(plan, requested) or mispredicted) is None:
+            if surprise:
+                self._changed_s = trio.current_time()
+                self._plan_in(0.0, Cause(surprise, REBALANCING))
+            if (cause := self._cause(plan, requested)) is None:
                 drafted = await self._planning.with_fetched_draft(info)
                 if drafted is not None and (requested.rebalance or drafted.index == plan.index):
                     return drafted, Cause("its draft model has arrived", DRAFT)
@@ -110,7 +118,7 @@ class Moves:
             own = replace(plan, replicas=())  # replicas migrate independently
             goal = self._on_the_way(plan) if cause.how == DRAIN else None
             try:
-                following = goal or await self._plan_for(cause, info)
+                following = goal or await self._plan_for(cause, info, plan)
             except (TopologyError, MeshError) as error:
                 if logged != str(error):
                     logger.warning("job %s stays for now although %s: %s", ring.id, cause.why, error)
@@ -124,6 +132,9 @@ class Moves:
                 self._goal = following, ring.counter + 1
                 return following, cause
             ring.speed.remedy = "no other placement is clearly faster" if requested.rebalance else ""
+            shunned = self._shunned()
+            if ring.speed.line or shunned or following.predicted.gain > TOLERANCE:
+                self._plan_in(replan_in_s(self._stayed_s), cause if cause.how == REBALANCING else _STILL_SLOW)
             # Only a loss or a drain justifies another shape than was asked for. Predictions may change with any plan.
             if self._lacks(replace(following, predicted=plan.predicted)) > self._lacks(plan):
                 continue
@@ -131,7 +142,7 @@ class Moves:
                 if requested.rebalance:
                     return following, cause
                 continue
-            if cause.how == REBALANCING and self._pays(plan, following) and not self._defers(following, cause):
+            if cause.how == REBALANCING and self._pays(plan, following):
                 return following, cause
             if plan.objective == "latency":
                 self._planning.drafts.look_again()
@@ -139,15 +150,32 @@ class Moves:
                 renewed = own.judged_as(following)
                 ring.amend_plan(self._planning.with_replicas(renewed))
 
-    async def _plan_for(self, cause: Cause, info: ModelInfo) -> Plan:
+    def _plan_in(self, seconds: float, cause: Cause) -> None:
+        """Have the ring planned again after so many seconds, if it may move."""
+        if self._ring.wanted.rebalance:
+            self._pending = cause, trio.current_time() + seconds
+
+    @property
+    def _stayed_s(self) -> float:
+        return trio.current_time() - self._changed_s
+
+    def _shunned(self) -> list[frozenset[str]]:
+        return self._trials.shunned(self._planning.learning.pace, trio.current_time())
+
+    async def _plan_for(self, cause: Cause, info: ModelInfo, plan: Plan) -> Plan:
+        if cause.how == DRAIN:
+            return await self._planning.elsewhere(info, must=True)
+        terms = MoveTerms()
         if cause.how == REBALANCING:
-            return await self._planning.faster(info, margin(self._planning.learning.pace))
-        return await self._planning.elsewhere(info, must=cause.how == DRAIN)
+            pace = self._planning.learning.last_pace
+            terms = MoveTerms(margin(pace), planned_streams(plan.objective, pace, is_slow=bool(self._ring.speed.line)))
+        shunned = frozenset[str]().union(*self._shunned()).difference(plan.needed_bytes)
+        return await self._planning.elsewhere(info, must=False, terms=terms, shunned=shunned)
 
     def _way_back(self, plan: Plan) -> Plan | None:
         """The plan before the last move, if that move has lost its trial and the ring can still go back."""
         ring, now = self._ring, trio.current_time()
-        former = self._trials.way_back(plan, self._planning.learning.pace, ring.counter, now)
+        former = self._trials.way_back(plan, self._planning.learning.pace, now)
         if former is None or self._planning.sizing.is_outgrown(former):
             return None
         former = replace(former, replicas=(), displaces=())
@@ -156,13 +184,6 @@ class Moves:
         if not still_fits(former, snapshot, ring.wanted):
             return None
         return in_place(by_device(former), plan)
-
-    def _defers(self, following: Plan, cause: Cause) -> bool:
-        """Put off a move to devices that have lost a trial. Returns whether it did."""
-        until_s = self._trials.shunned_until(following, self._planning.learning.pace, trio.current_time())
-        if until_s is not None:
-            self._pending = cause, until_s
-        return until_s is not None
 
     async def fetch(self, info: ModelInfo, following: Plan, cause: Cause) -> bool:
         """Bring the weights of a move to disk while the ring serves. Returns False if the move has to be planned again.
@@ -174,11 +195,11 @@ class Moves:
         plan = ring.plan
         assert plan is not None, "a job that serves has a plan"
         ring.speed.remedy = move_in_words(plan, following)
-        is_for_slow_device = cause.how == REBALANCING and bool(ring.speed.devices)
+        was_slow = cause.how == REBALANCING and bool(ring.speed.line)
 
         def is_wanted() -> bool:
             self._planning.learning.watch(plan, self._view.recent())
-            if is_for_slow_device and not ring.speed.devices:
+            if was_slow and not ring.speed.line:
                 return False
             return bool(self._drained(self._view.recent())) == is_drain and trio.current_time() < began + RECONSIDER_S
 
@@ -198,8 +219,10 @@ class Moves:
         self._pending = None
         if cause.how == REBALANCING:
             self._changes.note_move(trio.current_time())
-            if cause != _UNDO and self._lacks(following) == self._lacks(plan) and following.model == plan.model:
-                self._trials.begin(plan, self._planning.learning.pace, ring.counter + 1)
+            is_on_trial = cause != _UNDO and self._lacks(following) == self._lacks(plan)
+            self._trials.begin(plan, self._planning.learning.pace if is_on_trial else None, following)
+            if was_slow or cause == _UNDO:  # a remedy that takes longer, or other devices, may still be better
+                self._plan_in(self._changes.wait_s(trio.current_time()), _STILL_SLOW)
         return True
 
     def _is_current(self, following: Plan) -> bool:
@@ -224,19 +247,30 @@ class Moves:
     def _cause(self, plan: Plan, requested: Constraints) -> Cause | None:
         snapshot, now = self._view.recent(), trio.current_time()
         lost = self._losses.sites(now) | self._ring.standbys.failed
-        met = self._planning.learning.with_met_links(snapshot)
-        change = requested.rebalance and self._changes.look(met, plan, lost, now, requested.standbys)
+        learning = self._planning.learning
+        met = learning.links.change(now, self._changes.wait_s(now))
+        change = requested.rebalance and (self._changes.look(snapshot, plan, lost, now, requested.standbys) or met)
+        if self._changes.has_slowed_at(now):
+            learning.forget_pace()
         # The cached snapshot may be from before a site woke.
         if self._drained(snapshot) and (drained := self._drained(self._view.snapshot())):
             return Cause(f"{_are(drained)} drained", DRAIN)
+        if change:
+            self._changed_s = now
+            return Cause(change, REBALANCING)
+        if self._changes.may_pass(now):
+            return None
         if self._pending is not None and now >= self._pending[1]:
             (cause, _), self._pending = self._pending, None
             return cause
         if calibrated := self._planning.calibrated():
+            self._changed_s = now
             return Cause(f"{_are(calibrated)} calibrated now", CALIBRATION)
-        if requested.rebalance and not change and (link := self._planning.slow_link(plan)):
+        may_encode = requested.rebalance and not requested.codes and self._encoded_in != self._ring.counter
+        if may_encode and learning.is_idle and (link := slow_lossless_hop(plan, learning.links.applied(snapshot))):
+            self._encoded_in = self._ring.counter
             return Cause(f"{link} is slow", CALIBRATION)
-        return Cause(change, REBALANCING) if change else None
+        return None
 
     def _drained(self, snapshot: Snapshot) -> list[str]:
         return [site.name for site in snapshot.sites if site.drained and site.name in self._ring.sites]
@@ -255,18 +289,30 @@ class Moves:
         is_too_short = following.context < plan.context and self._planning.sizing.keeps_context
         if following.displaces or is_too_short or self._lacks(following) > self._lacks(plan):
             return False
-        old, new = ({shard.key for shard in each.shards} for each in (plan, following))
-        if (new < old and is_shaped_by_drafts(plan)) or (new > old and is_shaped_by_drafts(following)):
-            return True  # the planner has its own margins for that
         if self._lacks(following) < self._lacks(plan):
             return True
-        return pays(following.predicted.gain, self._planning.learning.pace, self._pause_s(plan, following))
+        old, new = ({shard.key for shard in each.shards} for each in (plan, following))
+        if devices_of(following) in self._shunned():
+            return False
+        if (new < old and is_shaped_by_drafts(plan)) or (new > old and is_shaped_by_drafts(following)):
+            return True  # the planner has its own margins for that
+        pace = self._planning.learning.last_pace
+        return pays(following.predicted.gain, pace, pause_s=self._pause_s(plan, following), stayed_s=self._stayed_s)
 
     def _pause_s(self, plan: Plan, following: Plan) -> float:
-        """The longest that a move would stop answers: to load its weights, and to compute their texts again."""
+        """The longest that a move would stop answers: to load weights, and to compute their texts again.
+
+        Devices that are new to the ring load while it serves.
+        """
+        snapshot = self._view.recent()
         positions = self._planning.learning.positions
-        move = estimate(self._view.recent(), self._ring, following, loaded=plan.stages, positions=positions)
-        return max(move.seconds - move.transfer.seconds, 0.0)
+        beside = [
+            stage
+            for stage in following.stages
+            if devices_of(plan).isdisjoint(device_of(shard.key) for shard in stage.shards)
+        ]
+        load_s = estimate(snapshot, self._ring, following, loaded=[*plan.stages, *beside]).load_s
+        return load_s + estimate(snapshot, self._ring, following, loaded=plan.stages, positions=positions).prefill_s
 
 
 def _codes(plan: Plan) -> list[str]:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 import trio
 
@@ -26,7 +26,7 @@ from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.planning.draft_choice import DraftChoice, objection
 from mesh.daemon.owner.planning.drafting import chance_of, planned, token_bytes, with_counted_head
 from mesh.daemon.owner.planning.dropped import DROPPED, dropped
-from mesh.daemon.owner.planning.encodings import measure_hops, slow_lossless_hop, with_former_codes
+from mesh.daemon.owner.planning.encodings import measure_hops, with_former_codes
 from mesh.daemon.owner.planning.estimates import estimate, with_served_layers, with_stores
 from mesh.daemon.owner.planning.former import former_if_alike, ring_index, still_fits
 from mesh.daemon.owner.planning.head_choice import with_head_beside
@@ -56,7 +56,7 @@ from topology.explain.eviction import RunningJob, held_by
 from topology.network.eligible import WARNING, with_members
 from topology.placement import withheld_sites
 from topology.plan import device_of
-from topology.replan.keep import STAY
+from topology.replan.keep import NEARLY_BEST, STAY
 from topology.snapshot import Device, Snapshot
 
 logger = logging.getLogger(__name__)
@@ -80,6 +80,16 @@ class PlanningAids:
     freeing: Callable[[], bool] = lambda: False
     #: Returns the plan of an equal job that has ended and left prefixes on disk.
     cached_plan: Callable[[ModelInfo], Plan | None] = lambda info: None
+
+
+class MoveTerms(NamedTuple):
+    """The `margin` and the `streams` of `topology.partition`, which a move for speed has measured."""
+
+    margin: float | None = None
+    streams: int = 0
+
+
+_UNMEASURED = MoveTerms()
 
 
 class RingPlanner:
@@ -109,9 +119,6 @@ class RingPlanner:
         #: The plan for the loss of each site, and the ring that they are for: see `rings.spare_copies`.
         self.fallback_plans: dict[str, Plan] = {}
         self.fallbacks_for = ""
-        #: How much better another plan must be than one that moves no weights.
-        self._margin = STAY
-        self._slow_in: int | None = None
         self.sizing = CacheSizer(ring, view, serving, replicas)
         self.learning = Learning(ring, serving)
         self._preliminary: frozenset[str] = frozenset()
@@ -156,6 +163,7 @@ class RingPlanner:
         avoid: frozenset[str] = frozenset(),
         taken: frozenset[str] = frozenset(),
         freed: Mapping[str, int] = MappingProxyType({}),
+        terms: MoveTerms = _UNMEASURED,
     ) -> Plan:
         """Make a plan without lost sites, the sites in `avoid`, and the devices in `taken`.
 
@@ -167,15 +175,15 @@ class RingPlanner:
             info = replace(info, draft=None)
         spare = self.has_optional_draft(info)
         try:
-            found = await self._plan(info, avoid, taken, freed)
+            found = await self._plan(info, avoid, taken, freed, terms)
         except TopologyError:
             if not spare:
                 raise
-            return await self._plan(replace(info, draft=None), avoid, taken, freed)
+            return await self._plan(replace(info, draft=None), avoid, taken, freed, terms)
         former = self._ring.plan
         if not spare or former is None or found.stages == former.stages:
             return found
-        alone = await self._plan(replace(info, draft=None), avoid, taken, freed)
+        alone = await self._plan(replace(info, draft=None), avoid, taken, freed, terms)
         return alone if objection(alone, found) or self.drafts.would_wait(former, found) else found
 
     def has_optional_draft(self, info: ModelInfo) -> bool:
@@ -187,7 +195,12 @@ class RingPlanner:
         return await self._plan(info, frozenset(), self._aids.taken(), {})
 
     async def _plan(
-        self, info: ModelInfo, avoid: frozenset[str], taken: frozenset[str], freed: Mapping[str, int]
+        self,
+        info: ModelInfo,
+        avoid: frozenset[str],
+        taken: frozenset[str],
+        freed: Mapping[str, int],
+        terms: MoveTerms = _UNMEASURED,
     ) -> Plan:
         ring = self._ring
         constraints = ring.wanted
@@ -199,15 +212,16 @@ class RingPlanner:
         self._preliminary = self._view.recent().preliminary
         snapshot = self._usable(avoid, taken).with_freed(held).with_freed(freed)
         try:
-            found = self._take_fallback(info, snapshot) or await self._partition(info, snapshot, constraints, previous)
+            found = self._take_fallback(info, snapshot)
+            found = found or await self._partition(info, snapshot, constraints, previous, terms=terms)
             if ring.plan is not None and (ring.is_ready or not ring.has_served):  # no answer is interrupted
-                found = await self._keeping_size(found, ring.plan, info, snapshot)
-            found, context = await self._holding_requests(found, info, snapshot, previous)
+                found = await self._keeping_size(found, ring.plan, info, snapshot, terms)
+            found, context = await self._holding_requests(found, info, snapshot, previous, terms)
         except PeerBusy:
             if ring.plan is None:
                 raise  # its user is told, and can submit it again
             # After the loss of a site many jobs plan at once. This one has waited for a minute, and goes on waiting.
-            return await self._plan(info, avoid, taken, freed)
+            return await self._plan(info, avoid, taken, freed, terms)
         except TopologyError as error:
             error.args = ("; ".join((str(error), *self._left_out())),)
             raise
@@ -262,7 +276,9 @@ class RingPlanner:
             return await self.fallback(replace(info, draft=None), plan, snapshot, is_copied=is_copied)
         return await self._keeping_size(found, plan, info, snapshot) if is_copied else found
 
-    async def _keeping_size(self, quickest: Plan, present: Plan, info: ModelInfo, snapshot: Snapshot) -> Plan:
+    async def _keeping_size(
+        self, quickest: Plan, present: Plan, info: ModelInfo, snapshot: Snapshot, terms: MoveTerms = _UNMEASURED
+    ) -> Plan:
         """A plan on no more sites with room for the `present` KV caches, or for their context; else `quickest`.
 
         To save a transfer, the planner fills the devices that have the weights up to the smallest caches, and takes
@@ -284,10 +300,12 @@ class RingPlanner:
                 break
             wanted = replace(self._ring.wanted, context=size.context, concurrency=size.concurrency, replicas=1)
             with contextlib.suppress(TopologyError):
-                found = await self._partition(info, self._alive(mesh), wanted, previous, ())
+                found = await self._partition(info, self._alive(mesh), wanted, previous, (), terms=terms)
                 is_as_fast = found.predicted.token_ms <= (1 + STAY) * max(
                     each.predicted.token_ms for each in (quickest, present)
                 )
+                if terms.streams:  # spare room in the KV caches must not cost a move its gain
+                    is_as_fast = (1 + found.predicted.gain) * (1 + NEARLY_BEST) >= 1 + quickest.predicted.gain
                 if is_as_fast and len(found.sites) <= max(len(quickest.sites), len(present.sites)):
                     return smallest(resized(replace(found, elastic=present.elastic), size))
         return quickest
@@ -356,14 +374,6 @@ class RingPlanner:
                 plan = await self.following(info)
         return plan
 
-    def slow_link(self, plan: Plan) -> str:
-        """Name a lossless link of the ring that has turned out slow, once an epoch. Empty while requests run."""
-        if self._serving.live or self._slow_in == self._ring.counter or self._ring.wanted.codes:
-            return ""
-        if link := slow_lossless_hop(plan, self._view.recent()):
-            self._slow_in = self._ring.counter
-        return link
-
     async def _spread(self, plain: Plan, former: Plan, snapshot: Snapshot) -> Plan:
         """The plan after a loss that recomputes long texts soonest: `plain`, or one that spreads the lost layers."""
         ring, positions = self._ring, self._serving.positions
@@ -387,13 +397,15 @@ class RingPlanner:
         constraints: Constraints,
         previous: Plan | None,
         evictable: Sequence[RunningJob] | None = None,
+        *,
+        terms: MoveTerms = _UNMEASURED,
     ) -> Plan:
         ring = self._ring
         if info.is_withheld:  # other sites come last: they may have a copy that they withhold too
             holders = withheld_sites(snapshot, info.spec.name, [ring.owner, *(previous.sites if previous else ())])
             with contextlib.suppress(TopologyError):
                 there, info = snapshot.computing_at(holders), replace(info, is_withheld=False)
-                return await self._partition(info, there, constraints, previous, evictable)
+                return await self._partition(info, there, constraints, previous, evictable, terms=terms)
         if self._no_head:
             info = replace(info, spec=replace(info.spec, head=None, no_head=self._no_head))
         most = self.learning.max_chance
@@ -401,14 +413,15 @@ class RingPlanner:
         if previous is None:
             snapshot, constraints = with_members(snapshot, constraints, self._view.labels())
         return await self._helpers.plan(
-            self.learning.with_met_links(snapshot) if ring.is_ready else snapshot,
+            self.learning.links.applied(snapshot) if ring.is_ready else snapshot,
             planned(info, constraints, min(most, chance_of(info, self._serving.draft_counts))),
             self._fallbacks.constraints(constraints),
             strategy=self._fallbacks.strategy(ring.strategy),
             previous=previous,
             origin=ring.owner,
             measured=self.learning.measured,
-            margin=self._margin,
+            margin=terms.margin,
+            streams=terms.streams,
             running=self.victims(ring.claimant(Purpose.START)) if evictable is None else evictable,
         )
 
@@ -418,7 +431,7 @@ class RingPlanner:
         return [running[each.id][1] for each in victims(claimant, self._view.claims()) if job_of_ring(each.id) != own]
 
     async def _holding_requests(
-        self, minimum: Plan, info: ModelInfo, snapshot: Snapshot, previous: Plan | None
+        self, minimum: Plan, info: ModelInfo, snapshot: Snapshot, previous: Plan | None, terms: MoveTerms
     ) -> tuple[Plan, int]:
         """A plan whose KV caches fit the context that the running requests need, and that context.
 
@@ -432,7 +445,7 @@ class RingPlanner:
             if context <= minimum.context or (info.draft is None and fits(longer, free_bytes)):
                 return minimum, context
             requested = replace(self._ring.wanted, context=context)
-            return await self._partition(info, snapshot, requested, previous), context
+            return await self._partition(info, snapshot, requested, previous, terms=terms), context
 
         need = self.sizing.need
         try:
@@ -469,28 +482,22 @@ class RingPlanner:
                 else:
                     raise
 
-    async def elsewhere(self, info: ModelInfo, *, must: bool) -> Plan:
+    async def elsewhere(
+        self, info: ModelInfo, *, must: bool, terms: MoveTerms = _UNMEASURED, shunned: frozenset[str] = frozenset()
+    ) -> Plan:
         """A plan to migrate to while serving. It uses replicas' devices only if the job `must` move and no others fit.
 
-        Raises TopologyError, and PlanError for a job that is shutting down.
+        It leaves out the `shunned` devices. Raises TopologyError, and PlanError for a job that is shutting down.
         """
         if self._serving.closing:
             raise PlanError("it ends with its last requests")
         replicas = self._replicas.taken(self._ring)
         try:
-            return await self.plan(info, taken=self._aids.taken() | replicas)
+            return await self.plan(info, taken=self._aids.taken() | replicas | shunned, terms=terms)
         except TopologyError:
             if not (must and replicas):
                 raise
         return await self.plan(info, taken=self._aids.taken())
-
-    async def faster(self, info: ModelInfo, margin: float) -> Plan:
-        """As `elsewhere`, for a ring that would move for a gain above `margin`."""
-        self._margin = margin
-        try:
-            return await self.elsewhere(info, must=False)
-        finally:
-            self._margin = STAY
 
     def with_replicas(self, plan: Plan) -> Plan:
         """Return the main ring's plan, updated to list the job's current replicas."""

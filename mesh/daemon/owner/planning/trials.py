@@ -1,19 +1,27 @@
-"""Remembers a ring's last move for speed, and the moves that lost: rules 5 and 6 of `move_rules`. Pure."""
+"""Remembers a ring's last move for speed, and the moves that lost: rules 8 to 10 of `move_rules`. Pure."""
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple
 
-from mesh.daemon.owner.planning.move_rules import PACED_OBJECTIVES, SHUNNED_S, TRIAL_S, is_slower
-from mesh.daemon.owner.requests.pace import Pace
-from topology import Plan
+from mesh.daemon.owner.planning.move_rules import TRIAL_S, has_lost, is_slower, shunned_s
+from mesh.daemon.owner.requests.pace import WINDOWS, Pace
+from topology.plan import Plan, device_of
 
 
 class _Trial(NamedTuple):
     former: Plan
     former_pace: Pace
-    #: The counter of the epoch on trial. Any later epoch has other reasons, such as a loss.
-    counter: int
+    following: Plan
+
+
+class _Defeat(NamedTuple):
+    """The pace with which some devices have lost, how many trials in a row, and until when they get no other."""
+
+    pace: Pace
+    trials: int
+    until_s: float
 
 
 class Trials:
@@ -21,36 +29,48 @@ class Trials:
 
     def __init__(self) -> None:
         self._open: _Trial | None = None
-        self._serves_since_s: float | None = None
-        #: The pace on each set of devices that has lost, and when it did.
-        self._lost: dict[frozenset[str], tuple[Pace, float]] = {}
+        self._ends_s = math.inf
+        self._defeats: dict[frozenset[str], _Defeat] = {}
 
-    def begin(self, former: Plan, pace: Pace | None, counter: int) -> None:
-        """Record that the ring leaves the plan `former`, where it had this pace, for the epoch `counter`."""
-        self._open = _Trial(former, pace, counter) if pace and former.objective in PACED_OBJECTIVES else None
-        self._serves_since_s = None
+    def begin(self, former: Plan, pace: Pace | None, following: Plan) -> None:
+        """Record that the ring leaves the plan `former`, where it had this pace, for `following`."""
+        self._open = _Trial(former, pace, following) if pace and _layout(former) != _layout(following) else None
+        self._ends_s = math.inf
 
-    def way_back(self, plan: Plan, pace: Pace | None, counter: int, now: float) -> Plan | None:
+    def way_back(self, plan: Plan, pace: Pace | None, now: float) -> Plan | None:
         """The former plan, once, if the serving `plan` has lost its trial. Call it often."""
-        if self._serves_since_s is None:
-            self._serves_since_s = now
         trial = self._open
-        if trial is None or pace is None:
+        self._ends_s = min(self._ends_s, now + TRIAL_S)
+        if trial is None or (now < self._ends_s and (pace is None or pace.windows < WINDOWS)):
             return None
         self._open = None
-        if counter != trial.counter or now > self._serves_since_s + TRIAL_S or not is_slower(pace, trial.former_pace):
+        if pace is None or _layout(plan) != _layout(trial.following):  # a loss or a drain has come between
             return None
-        self._lost[_devices(plan)] = pace, now
+        earlier = self._defeats.pop(devices_of(plan), None)
+        if not has_lost(plan, pace, trial.former, trial.former_pace):
+            return None
+        trials = earlier.trials + 1 if earlier else 1
+        self._defeats[devices_of(plan)] = _Defeat(pace, trials, until_s=now + shunned_s(trials))
         return trial.former
 
-    def shunned_until(self, following: Plan, pace: Pace | None, now: float) -> float | None:
-        """When a ring with this pace may try the devices of `following` again; None if it may now."""
-        self._lost = {devices: lost for devices, lost in self._lost.items() if now < lost[1] + SHUNNED_S}
-        if _devices(following) not in self._lost:
-            return None
-        lost_pace, lost_s = self._lost[_devices(following)]
-        return None if pace and is_slower(pace, lost_pace) else lost_s + SHUNNED_S
+    def shunned(self, pace: Pace | None, now: float) -> list[frozenset[str]]:
+        """The sets of devices that a ring with this pace may not try now."""
+        return [
+            devices
+            for devices, defeat in self._defeats.items()
+            if now < defeat.until_s and not (pace and is_slower(pace, defeat.pace))
+        ]
 
 
-def _devices(plan: Plan) -> frozenset[str]:
-    return frozenset(shard.key for shard in plan.shards)
+def devices_of(plan: Plan) -> frozenset[str]:
+    """The devices (`site/device`) of a plan's ring."""
+    return frozenset(device_of(shard.key) for shard in plan.shards)
+
+
+def _layout(plan: Plan) -> list[object]:
+    """What a new path or another size of the KV caches leaves as it is."""
+    return [
+        (stage.end, device_of(shard.key), shard.kv_heads, shard.columns)
+        for stage in plan.stages
+        for shard in stage.shards
+    ]

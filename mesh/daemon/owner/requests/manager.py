@@ -25,7 +25,7 @@ from mesh.daemon.owner.requests.adapters import chosen, with_scales
 from mesh.daemon.owner.requests.cache_keys import CacheKeys
 from mesh.daemon.owner.requests.context_need import lacks_answer_room
 from mesh.daemon.owner.requests.counters import DraftCounts, RequestTotals
-from mesh.daemon.owner.requests.pace import PaceLog
+from mesh.daemon.owner.requests.pace import Pace, PaceLog
 from mesh.daemon.owner.requests.pass_log import PassLog
 from mesh.daemon.owner.requests.quarantine import PROOF_TOKENS, count_break, startable, unproven
 from mesh.daemon.owner.requests.request import EventSink, PoolingRequest, Request, TextRequest, request_name
@@ -124,6 +124,8 @@ class RequestManager:
         #: The recent passes of this epoch's ring, and when it last began or had several requests.
         self.passes, self._shared_s = PassLog(0), 0.0
         self.paces = PaceLog()
+        #: When the last prefill ended, and the tokens of its prompt.
+        self._last_prefill = (0.0, 0)
         self._info: ModelInfo | None = None
         #: Counts requests, to name those without an id.
         self._serial = 0
@@ -566,8 +568,19 @@ class RequestManager:
 
     @property
     def slowdown(self) -> float:
-        """How many times as long as usual the ring's slowest device takes."""
+        """How many times as long as usual the ring's slowest device takes, or a pass over its slow links."""
         return self._ring.speed.slowdown
+
+    @property
+    def pace(self) -> Pace | None:
+        """The ring's present pace, if it has one."""
+        return self.paces.pace(trio.current_time())
+
+    def _prompt_rows(self, since_s: float) -> int:
+        """The tokens of the prompts that a pass which began then may have waited for."""
+        ended_s, rows = self._last_prefill
+        under_way = sum(len(request.prompt) for request in self._requests.values() if not request.tokens)
+        return under_way + (rows if ended_s > since_s else 0)
 
     # -- from the workers
 
@@ -584,6 +597,7 @@ class RequestManager:
         self._totals.tokens += generated
         if before_s is None:
             self._totals.first_token.add(request.progress_at - request.timeline.started)
+            self._last_prefill = (request.progress_at, len(request.prompt))
             timeline = request.timeline
             if len(self._requests) == 1 and timeline.started > self._shared_s and not request.images:
                 uncached = len(request.prompt) - timeline.counted["cached"]
@@ -591,8 +605,14 @@ class RequestManager:
         else:
             gap_s, timings = request.progress_at - before_s, request.pending[-1][1]
             self._totals.gap.add(gap_s)
-            links_s = [link["seconds"] for link in timings.get("links", ())]
-            self.paces.add(gap_s, generated, len(self._requests), links_s)
+            self.paces.add(
+                request.progress_at,
+                gap_s,
+                timings,
+                tokens=generated,
+                streams=len(self._requests),
+                prompt_rows=self._prompt_rows(before_s),
+            )
             if len(self._requests) == 1 and before_s > self._shared_s:
                 self.passes.add(gap_s, generated, timings, may_draft=not request.message.undrafted)
         if len(self._requests) > 1:
@@ -639,7 +659,7 @@ class RequestManager:
         self.inherited = False
         self._direct_running = self._direct_queued = 0
         self.passes, self._shared_s = PassLog(len(self._plan.stages)), trio.current_time()
-        self.paces = PaceLog()
+        self.paces.restart()
         for request in self.live:
             request.started_with = None
             request.progress_at = trio.current_time()

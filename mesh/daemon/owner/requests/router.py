@@ -32,6 +32,7 @@ from mesh.daemon.owner.requests.context_need import ContextNeed
 from mesh.daemon.owner.requests.manager import RequestManager
 from mesh.daemon.owner.requests.replicas import Replicas
 from mesh.daemon.owner.requests.request import EventSink, Request, check_options
+from mesh.daemon.owner.requests.shares import RingFigures, may_draw, weight
 from mesh.errors import MeshError
 from mesh.identity.users.quota import Quota
 from mesh.wire.v1 import mesh_pb2, peer_pb2
@@ -42,8 +43,6 @@ MAX_CONCURRENT_INPUTS = 64
 #: For a cached prefix a ring takes this many times its share of the live requests, and `AFFINITY_SLACK` more: the
 #: bounded loads of Mirrokni et al. (arXiv:1608.01350). The slack keeps a few agents where they are.
 AFFINITY_FACTOR, AFFINITY_SLACK = 1.25, 2
-#: Neither a cached prefix nor a near caller draws a request to a ring that has slowed this much more than another.
-AVOIDED_SLOWDOWN = 2.5
 #: A request without a token changes to a ring where this many fewer are ahead of it. The first ones are in prefill.
 STAYING = 2
 #: Of so many requests the site is remembered where they entered.
@@ -283,25 +282,31 @@ class RequestRouter:
         """Pick a ready ring whose context fits: the one with the longest cached prefix, unless that overloads it.
 
         Otherwise, and among equals, pick the ring at the site `entry` if it is idle, or else the one with
-        the fewest live requests relative to its share. A slow device shrinks its ring's share.
+        the fewest live requests relative to its share, which follows its speed (`mesh.daemon.owner.requests.shares`).
         """
         own, need = self._own, ContextNeed.of([] if request is None else [request]).present
         rings = [(1.0 if self.job.plan is None else self.job.plan.share, own), *self._replicas.managers()]
-        rings = [(share / ring.slowdown, ring) for share, ring in rings]
         ready = [each for each in rings if each[1].ready and (not need or each[1] is own or each[1].context >= need)]
-        ready = sorted(ready or rings[:1], key=lambda each: (each[1].load + 1) / max(each[0], 1e-9))
-        if request is None or len(ready) == 1:
-            return ready[0][1]
-        load = (sum(ring.load for _, ring in ready) + 1) / max(sum(share for share, _ in ready), 1e-9)
-        ready = [(share, ring) for share, ring in ready if ring.slowdown < AVOIDED_SLOWDOWN * ready[0][1].slowdown]
+        if len(ready) <= 1:
+            return ready[0][1] if ready else own
+        figures = [RingFigures(share, ring.slowdown, ring.pace) for share, ring in ready]
+        ready = [(weight(own_figures, figures), ring) for own_figures, (_, ring) in zip(figures, ready, strict=True)]
+        ready.sort(key=lambda each: (each[1].load + 1) / each[0])
+        first = ready[0][1]
+        if request is None:
+            return first
+        load = (sum(ring.load for _, ring in ready) + 1) / sum(share for share, _ in ready)
         roomy = [
             ring
             for share, ring in ready[1:]
             if ring.load + 1 <= AFFINITY_FACTOR * share * load + AFFINITY_SLACK and ring.has_room(request)
         ]
-        cached = partial(self.prefixes.cached, user=request.user, hashes=request.prefixes)
         near = [ring for _, ring in ready if not ring.load and ring.sites == (entry,)]
-        return max((*near, ready[0][1], *roomy), key=lambda ring: cached(ring.cache_id))
+        cached = {
+            ring: self.prefixes.cached(ring.cache_id, request.user, request.prefixes) for ring in (*near, first, *roomy)
+        }
+        drawing = (ring for ring in cached if may_draw(ring.slowdown / first.slowdown, cached[ring] - cached[first]))
+        return max(drawing, key=cached.__getitem__)
 
     def _should_move(self, ring: RequestManager, request: Request) -> bool:
         """Whether a request should move to another replica, because its ring is gone, not ready, too short or crowded.

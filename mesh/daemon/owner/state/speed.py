@@ -17,13 +17,15 @@ class RingSpeed:
     devices: dict[str, float] = field(default_factory=dict)
     #: The seconds that a frame takes on each slow link, by source and target.
     links_s: dict[tuple[str, str], float] = field(default_factory=dict)
+    #: How many times as long a pass takes because of them.
+    links_slowdown: float = 1.0
     #: The move under way, or why there is none, in words for the job's users.
     remedy: str = ""
 
     @property
     def slowdown(self) -> float:
-        """The slowdown of the slowest device, which limits the ring's throughput."""
-        return max(self.devices.values(), default=1.0)
+        """The slowdown of the slowest device, which limits the ring's throughput, or else that by slow links."""
+        return max(self.devices.values(), default=self.links_slowdown)
 
     @property
     def line(self) -> str:
@@ -34,7 +36,7 @@ class RingSpeed:
             cause = f"{device} at {site} computes {times:g} times slower than usual"
         elif self.links_s:
             (source, target), seconds = max(self.links_s.items(), key=lambda item: item[1])
-            cause = f"the link from {source} to {target} is slow, at {seconds * 1e3:.0f} ms a token"
+            cause = f"the link from {source} to {target} is slow, at {seconds * 1e3:.0f} ms a frame"
         else:
             return ""
         return f"{cause}; {self.remedy}" if self.remedy else cause
