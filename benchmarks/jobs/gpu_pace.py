@@ -1,6 +1,6 @@
 """Compares Isthmus with llama-server at a GPU's pace, where the software around the model shows.
 
-    python -m benchmarks.jobs.gpu_pace [--plans NAME ...] [--pairs N] [--llama-bin DIR] [--json]
+    python -m benchmarks.jobs.gpu_pace [--plans NAME ...] [--loads NAME ...] [--pairs N] [--llama-bin DIR] [--json]
 
 The model has 32 layers and 128,256 tokens, and is so narrow that one thread computes it in about a millisecond. Two
 peers with identities run on loopback, with one thread each and without drafts. llama-server is that of the peers'
@@ -10,6 +10,9 @@ Single runs vary by a third, so the servers alternate. `ms` is the median time f
 prompts included, and `ratio` the median of the pairs' ratios. `cpu_ms` counts all processes of the sites that compute.
 `added_ms` is `ms` less that of the first plan: for two stages after one device, what the further stage costs.
 Without options llama-server samples from the top 40 tokens, and Isthmus from all.
+
+For one stream with top-k 40 each pair also runs the plan's floor (`benchmarks.floor`). `floor_ms` is the floor's token
+with an encrypted socket, `floor_ratio` the median of our ratios to it, and `memory_floor_ms` that with shared memory.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from statistics import fmean, median
 from typing import Any, Final, NamedTuple
@@ -32,6 +36,7 @@ import psutil
 import mesh
 from benchmarks import serve
 from benchmarks.command import command
+from benchmarks.floor import shards, stages
 from benchmarks.jobs import thin_model
 from benchmarks.jobs.chats import ChatServer
 from mesh.cli.tables import table
@@ -66,6 +71,7 @@ LOADS: Final = {
     "64 streams, top-k 40": Load(64, 16, TOP_K),
     "a request of one token": Load(1, 1, TOP_K, requests=16),
 }
+FLOORS: Final = {("stages", "top-k 40"): stages.token_ms, ("shards", "top-k 40"): shards.token_ms}
 MAX_STREAMS: Final = max(load.streams for load in LOADS.values())
 
 
@@ -140,6 +146,29 @@ def serving(fleet: Fleet, model: Path, plan: str) -> Iterator[Contender]:
         job.cancel()
 
 
+def _alternate(
+    ours: Contender, theirs: Contender, load: Load, floor: Callable[..., float] | None, turns: int
+) -> dict[str, float]:
+    """Run both servers and the floor in turns, and return a row's figures."""
+    for contender in (ours, theirs):
+        run(contender, load._replace(tokens=2, requests=1))
+    pairs = []
+    socket_ms = []
+    memory_ms = []
+    for _ in range(turns):
+        pairs.append((run(ours, load), run(theirs, load)))
+        if floor is not None:
+            socket_ms.append(floor(shared_memory=False, tokens=load.tokens))
+            memory_ms.append(floor(shared_memory=True, tokens=load.tokens))
+    if floor is None:
+        return figures(pairs)
+    return figures(pairs) | {
+        "floor_ms": median(socket_ms),
+        "floor_ratio": median(own.wall_ms / floor_ms for (own, _), floor_ms in zip(pairs, socket_ms, strict=True)),
+        "memory_floor_ms": median(memory_ms),
+    }
+
+
 def _rows(model: Path, options: argparse.Namespace) -> Iterator[dict[str, Any]]:
     with (
         Fleet([SiteSpec(name, (DEVICE,)) for name in SITES], http=True, identities=True) as fleet,
@@ -150,11 +179,9 @@ def _rows(model: Path, options: argparse.Namespace) -> Iterator[dict[str, Any]]:
         first_ms: dict[str, float] = {}
         for plan in options.plans:
             with serving(fleet, model, plan) as ours:
-                for name, load in LOADS.items():
-                    for contender in (ours, theirs):
-                        run(contender, load._replace(tokens=2, requests=1))
-                    pairs = [(run(ours, load), run(theirs, load)) for _ in range(options.pairs)]
-                    found = figures(pairs)
+                for name in options.loads:
+                    floor = partial(FLOORS[plan, name], model) if (plan, name) in FLOORS else None
+                    found = _alternate(ours, theirs, LOADS[name], floor, options.pairs)
                     added_ms = found["ms"] - first_ms.setdefault(name, found["ms"])
                     yield {"plan": plan, "load": name, **found, "added_ms": added_ms}
 
@@ -168,6 +195,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     add = parser.add_argument
     add("--plans", nargs="+", choices=PLANS, default=list(PLANS), help="one device, two stages, two shards")
+    add("--loads", nargs="+", choices=LOADS, default=list(LOADS), help="the loads to measure")
     add("--pairs", type=int, default=5, metavar="N", help="runs of each server for a row")
     add("--llama-bin", type=Path, metavar="DIR", help="the folder with llama-server")
     add("--json", action="store_true", help="print the rows as JSON")
@@ -179,7 +207,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.json:
         print(json.dumps(rows, indent=2))
     else:
-        table(list(rows[0]), [[f"{v:.2f}" if isinstance(v, float) else v for v in row.values()] for row in rows])
+        columns = list(max(rows, key=len))
+        cells = [[row.get(column, "") for column in columns] for row in rows]
+        table(columns, [[f"{cell:.2f}" if isinstance(cell, float) else cell for cell in row] for row in cells])
     return 0
 
 
