@@ -273,8 +273,8 @@ class TcpFabric:
         """Read, write and accept once on the fabric's sockets, without blocking. Return True if anything moved."""
         moved = False
         pipes = self.pipes
-        if len(pipes) <= 4:
-            # With few pipes, polling each socket is cheaper than polling the selector and then the sockets.
+        if len(pipes) == 1:
+            # Polling a lone socket saves a call. Each further one that is empty costs more than the selector does.
             for pipe in tuple(pipes):
                 if pipe.advance():
                     moved = True

@@ -149,4 +149,6 @@ def _rows_of(shape: tuple[tuple[int, int], ...], *, pooled: bool) -> BatchRows:
 
 def damaged_rows(values: np.ndarray) -> list[int]:
     """Return the indices of a matrix's rows with a non-finite value. Checks the row sums, which is fast."""
+    if math.isfinite(np.vdot(values, values)):  # one call of BLAS settles the usual case
+        return []
     return [row for row, total in enumerate(np.einsum("ij->i", values).tolist()) if not math.isfinite(total)]

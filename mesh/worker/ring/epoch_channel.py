@@ -73,5 +73,5 @@ class EpochChannel:
                 return None
             self._early = None
             if counter == self._counter:
-                return message._replace(kind=kind)
+                return Message(kind, message.meta, message.payload)
         return None

@@ -9,6 +9,7 @@ Unknown trailing fields are skipped, so a later release may append fields.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Annotated, Any, Final, NamedTuple, Self, TypeVar
 
 from msgspec import Meta
@@ -22,6 +23,7 @@ from mesh.worker.ring.timing import StageTimes
 from mesh.worker.speculative.tree import TreeDraft
 
 _T = TypeVar("_T")
+_NUM_TOKENS: Final = attrgetter("num_tokens")
 
 
 class FrameKind:
@@ -38,6 +40,7 @@ class FrameKind:
 MAX_ROWS: Final = 65536
 #: How many fields of a step and of a slice are sent even if they are empty.
 _ALWAYS_OF_STEP, _ALWAYS_OF_SLICE = 11, 6
+_NO_DRAFTS: Final = BatchSlice._field_defaults["num_drafts"]
 
 
 class SamplingSetup(NamedTuple):
@@ -111,7 +114,7 @@ class StepFrame(NamedTuple):
     @property
     def rows(self) -> int:
         """Total number of rows in the batch."""
-        return sum(part.num_tokens for part in self.parts)
+        return sum(map(_NUM_TOKENS, self.parts))
 
     @property
     def slowest_s(self) -> float:
@@ -164,7 +167,7 @@ class StepFrame(NamedTuple):
     def decode(cls, meta: bytes) -> StepFrame:
         """Parse a step frame's metadata. Raises ProtocolError if a field is missing, mistyped or out of bounds."""
         step = _read(cls, meta)
-        step = step._replace(parts=list(map(_checked, step.parts)))
+        step.parts[:] = map(_checked, step.parts)
         if len(step.draft_costs) not in (0, 2) or len(step.waits) not in (0, len(step.parts)):
             raise ProtocolError("step frame with malformed figures")
         if step.load and [part[1:4] for part in step.parts] != [(step.load.segment.start, step.load.segment.length, 0)]:
@@ -269,6 +272,8 @@ def _sent(part: BatchSlice) -> tuple[Any, ...]:
 def _checked(part: BatchSlice) -> BatchSlice:
     if part.num_logits > part.num_tokens:
         raise ProtocolError("step frame with a malformed part")
+    if not part.images and part.num_drafts is _NO_DRAFTS:
+        return part
     try:
         return part._replace(images=part.images and read_images(part.images), num_drafts=0)
     except Malformed as error:

@@ -285,8 +285,11 @@ class RingChannels:
 
         Alone in its stage, the block must use no channel. Shards need theirs, so they call `keep_moving` at each sum.
         """
+        if rows < SHORTEST_CHUNK:
+            self._moving = None
+            return nullcontext()
         wide = (self._fabrics[each.fabric.name].inner for each in self.channels if each.is_wide)
-        self._moving = next(wide, None) if rows >= SHORTEST_CHUNK else None
+        self._moving = next(wide, None)
         return nullcontext() if self._moving is None or self.shards else pumping(self._moving)
 
     def keep_moving(self) -> None:

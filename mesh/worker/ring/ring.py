@@ -52,6 +52,8 @@ from topology.model import GGML, TAP_BYTES
 from transport import Channel, Message, TransportError
 
 _NOTHING: Final = memoryview(b"")
+#: A channel, and the handler of its messages.
+_Inlet = tuple[Channel | EpochChannel, Callable[[Message], None]]
 
 
 def seq_id_base(epoch: Epoch, resumed: Sequence[ResumeRequest] = ()) -> int:
@@ -181,10 +183,10 @@ class Ring:
             backend, sample, vocabulary=vocabulary, streams=draft.requests, positions=positions, clock=clock
         )
 
-    def _listen_to(self) -> list[tuple[Channel | EpochChannel, Callable[[Message], None]]]:
+    def _listen_to(self) -> list[_Inlet]:
         if not self._a.rank0:
             return [(self._links.shards[0], self._from_rank_0)]
-        inlets: list[tuple[Channel | EpochChannel, Callable[[Message], None]]] = []
+        inlets: list[_Inlet] = []
         if self._links.previous is not None:
             inlets.append((self._links.previous, self._from_last if self._a.first else self._from_previous))
         if self._links.next is not None:
@@ -260,18 +262,25 @@ class Ring:
         self._stage.meet()
         if not self._busy:
             self._busy_since = self._clock()
-        busy = False
-        for channel, take in self._inlets:
+        # Steps and results come through the first inlet. The others only report failures, and delay no step.
+        busy = self._receive(self._inlets[:1])
+        busy = self._schedule() or busy
+        self._busy = self._receive(self._inlets[1:]) or busy
+        fed = bool(self._mirrors) and self.feed_standbys()
+        return self._stage.disk.save_next(busy=self._busy) or self._busy or fed
+
+    def _receive(self, inlets: list[_Inlet]) -> bool:
+        """Handle at most one message of each inlet. Returns whether there was any."""
+        has_received = False
+        for channel, take in inlets:
             message = channel.poll()
             if message is not None:
-                busy = True
+                has_received = True
                 try:
                     take(message)
                 except ProtocolError as error:
                     raise ProtocolError(f"{channel.name}: {error}", neighbour=channel.name) from error
-        self._busy = self._schedule() or busy
-        fed = bool(self._mirrors) and self.feed_standbys()
-        return self._stage.disk.save_next(busy=self._busy) or self._busy or fed
+        return has_received
 
     def _schedule(self) -> bool:
         if self._scheduler is None:
@@ -288,7 +297,7 @@ class Ring:
             return self._scheduler.draft() or bool(ended) or uses_disk
         takes_trees = self._takes_trees and (self._drafts is not None or (self._a.drafting.head and not self._a.last))
         step, tokens = work.step._replace(spent=[StageTimes()], takes_trees=takes_trees), work.tokens
-        if not self._has_branched and any(is_branch(fork.seq_id) for fork in step.forks):
+        if step.forks and not self._has_branched and any(is_branch(fork.seq_id) for fork in step.forks):
             self._has_branched = True
             tell("rows are cheap in this ring: a request that is alone gets draft trees")
         step = self._scheduler.for_head(step) if self._a.drafting.head else step
@@ -329,6 +338,9 @@ class Ring:
             raise ProtocolError(f"{payload.nbytes} bytes of hidden states arrived for {step.rows} rows")
         now = self._clock()
         step = step._replace(spent=self._arrivals.add(step.spent, step.sent_s, now, now - self._busy_since))
+        if lacking and not (step.drafts or self._ended or self._stage.failed):
+            self._step(step, payload)
+            return
         over = self._ended | self._stage.failed
         useful = [
             index
@@ -416,7 +428,10 @@ class Ring:
             elif self._a.last:
                 self._sample_and_emit(self._timed(found), found.output)
             else:
-                self._send_output(self._timed(found), found.output)
+                try:
+                    self._send_output(self._timed(found), found.output)
+                finally:  # the replacement of a next stage that has just died needs these rows too
+                    self._caches.outputs.add(found.step.parts, found.output.states)
 
     def _begin(self, step: StepFrame) -> None:
         """On the last stage: register the requests that start with a step."""
@@ -443,9 +458,7 @@ class Ring:
         step = self._timed(ComputedStep(step, BatchOutput(), 0.0, 0.0))
         if self._a.last:
             self._begin(step)
-            self._send_result(
-                ResultFrame([SampledTokens(seq_id) for seq_id in step.seq_ids], step.slowest_s, step.queued_s)
-            )
+            self._send_result(step, [SampledTokens(seq_id) for seq_id in step.seq_ids])
             return
         if lacking:
             onward = step.only(lacking)
@@ -455,18 +468,15 @@ class Ring:
 
     def _send_output(self, step: StepFrame, output: BatchOutput) -> None:
         rms, worst = self._backend.quantisation_error
-        onward = step._replace(
-            code_rms=max(rms, step.code_rms),
-            code_worst=max(worst, step.code_worst),
-        )
-        self._caches.outputs.add(step.parts, output.states)
+        if rms or worst:
+            step = step._replace(code_rms=max(rms, step.code_rms), code_worst=max(worst, step.code_worst))
         lacking, held = self._resumption.sorted(step, self._a.stage + 1)
         if not held:
-            self._send(onward, output.states)
+            self._send(step, output.states)
             return
-        self._send(onward.only(held))
+        self._send(step.only(held))
         for index in lacking:
-            self._send(onward.alone(index), rows_of(step, output.states, index))
+            self._send(step.alone(index), rows_of(step, output.states, index))
 
     def _send(self, step: StepFrame, states: Any = _NOTHING) -> None:
         """Send a step to the next stage. `states` is empty if that stage already caches these positions."""
@@ -476,21 +486,24 @@ class Ring:
         self._links.next.send(step.encode(), states, kind=FrameKind.STEP, bulk=bulk)
 
     def _sample_and_emit(self, step: StepFrame, output: BatchOutput) -> None:
-        sampled, tokens, failed = self._sampler.take(step, output.logits, output.final_states)
-        if self._head is not None:
-            sampled = self._head.draft(step, output.head_states, sampled)
-        if sampled:
-            # The ring first: the daemon can wait, the next step cannot.
-            self._send_result(ResultFrame(sampled, step.slowest_s, step.queued_s, takes_trees=step.takes_trees))
+        def send(sampled: list[SampledTokens]) -> None:
+            if self._head is not None:
+                sampled = self._head.draft(step, output.head_states, sampled)
+            if sampled:
+                self._send_result(step, sampled, takes_trees=step.takes_trees)
+
+        # The ring first: the daemon can wait, the next step cannot.
+        _, tokens, failed = self._sampler.take(step, output.logits, output.final_states, on_sampled=send)
         for seq_id, reason in failed.items():
             self._fail(SequenceFault(seq_id, self._stage.located(step, seq_id, reason)))
         if tokens:
             self._emit(*(TokenEvent(self._epoch, *token) for token in tokens))
 
-    def _send_result(self, result: ResultFrame) -> None:
+    def _send_result(self, step: StepFrame, sampled: list[SampledTokens], *, takes_trees: bool = False) -> None:
+        result = ResultFrame(sampled, step.slowest_s, step.queued_s, self._clock(), takes_trees)
         if self._scheduler is None:
             assert self._links.next is not None
-            self._links.next.send(result._replace(sent_s=self._clock()).encode(), kind=FrameKind.RESULT)
+            self._links.next.send(result.encode(), kind=FrameKind.RESULT)
         else:
             self._scheduler.take(result)
 

@@ -45,6 +45,16 @@ class SampledToken(NamedTuple):
     output: bytes = b""
 
 
+class _PassEnd(NamedTuple):
+    """When a pass ended, how long its sampling took, and what became of its draft tokens."""
+
+    at: float
+    sampling_s: float = 0.0
+    drafted: int = 0
+    accepted: int = 0
+    rejected: int = 0
+
+
 @dataclass(slots=True)
 class _Generation:
     """The sampling state of one request on the last stage."""
@@ -122,8 +132,9 @@ class _Generation:
             return "length"
         return ""
 
-    def end_pass(self, now: float, sampling_s: float, drafted: int, accepted: int, rejected: int) -> dict[str, Any]:
-        """Return the timings of the pass that ends now, and start the next pass."""
+    def end_pass(self, end: _PassEnd) -> dict[str, Any]:
+        """Return the timings of the pass that has ended, and start the next pass."""
+        now, sampling_s, drafted, accepted, rejected = end
         timings = self.times.end(now, sampling_s)
         if self.code_rms:
             timings |= {"code_rms": self.code_rms, "code_worst": self.code_worst}
@@ -195,11 +206,20 @@ class Sampler:
         return follows
 
     def take(
-        self, step: StepFrame, logits: np.ndarray | None, final_states: Sequence[np.ndarray] = ()
+        self,
+        step: StepFrame,
+        logits: np.ndarray | None,
+        final_states: Sequence[np.ndarray] = (),
+        *,
+        on_sampled: Callable[[list[SampledTokens]], None] = lambda sampled: None,
     ) -> tuple[list[SampledTokens], list[SampledToken], dict[int, str]]:
         """Sample from a step's logits. Returns the results for the first stage, the tokens for the daemon, and the
         reasons of failures by sequence id.
+
+        `on_sampled` gets those results as soon as they are known, so that the timings are added up while they travel.
         """
+        timed: list[tuple[_Generation, int]] = []
+        ended: list[tuple[_Generation, SampledToken, _PassEnd]] = []
         sampled, tokens, failed = [], [], {}
         row = 0
         for index, part in enumerate(step.parts):
@@ -207,8 +227,8 @@ class Sampler:
             generation = self._generations.get(seq_id)
             if generation is None:
                 raise ProtocolError(f"request {part.seq_id} reached the last stage without its sampling parameters")
-            generation.add(step, index)
             if part.pooled:
+                generation.add(step, index)
                 try:
                     results = self._pool(generation, part, final_states[index : index + 1])
                 except RequestError as error:
@@ -217,6 +237,7 @@ class Sampler:
                 sampled.append(SampledTokens(part.seq_id, finish_reason="stop" if results else ""))
                 tokens += results
                 continue
+            timed.append((generation, index))
             if not part.num_logits:
                 sampled.append(SampledTokens(part.seq_id))
                 continue
@@ -232,7 +253,7 @@ class Sampler:
             position = part.position + part.num_tokens - len(rows) + 1
             try:
                 generation.constrain(self._model)
-                found = self._tokens(generation, rows, step.drafts[index] if step.drafts else [], position)
+                found, end = self._tokens(generation, rows, step.drafts[index] if step.drafts else [], position)
             except RequestError as error:
                 failed[part.seq_id] = str(error)
                 continue
@@ -240,8 +261,14 @@ class Sampler:
             forced = generation.grammar.forced() if generation.grammar is not None and not reason else []
             sampled.append(SampledTokens(seq_id, found[0].ordinal, [each.token for each in found], reason, forced))
             tokens += found
+            ended.append((generation, found[0], end))
             if reason:
                 self.drop(seq_id)
+        on_sampled(sampled)
+        for generation, index in timed:
+            generation.add(step, index)
+        for generation, token, end in ended:
+            token.timings.update(generation.end_pass(end))
         return sampled, tokens, failed
 
     def _pool(self, generation: _Generation, part: BatchSlice, states: Sequence[np.ndarray]) -> list[SampledToken]:
@@ -252,12 +279,12 @@ class Sampler:
         if part.position + part.num_tokens < part.prompt_len:
             return []
         self.drop(part.seq_id)
-        timings = generation.end_pass(self._clock(), 0.0, 0, 0, 0)
+        timings = generation.end_pass(_PassEnd(self._clock()))
         return [SampledToken(generation.sampling.request, 0, 0, "stop", timings, output=pooler.result())]
 
     def _tokens(
         self, generation: _Generation, rows: np.ndarray, drafts: list[int], position: int
-    ) -> list[SampledToken]:
+    ) -> tuple[list[SampledToken], _PassEnd]:
         """Sample from `rows` of logits [n, vocabulary] in order, verifying the draft tokens up to the first mismatch.
 
         The first sampled token goes at `position`. If all rows are drafts, the first draft was already sampled.
@@ -284,7 +311,7 @@ class Sampler:
         rejected = not known and (generation.differs or generation.useless > 0)
         generation.differs = len(found) <= len(said)
         now = self._clock()
-        timings = generation.end_pass(now, now - began, len(drafts), len(found) - 1 + known, int(rejected))
-        scored, generation.scored = generation.scored, []
-        prompt = encode(scored) if scored else b""
-        return [found[0]._replace(timings=timings, prompt_logprobs=prompt), *found[1:]]
+        if generation.scored:
+            found[0] = found[0]._replace(prompt_logprobs=encode(generation.scored))
+            generation.scored = []
+        return found, _PassEnd(now, now - began, len(drafts), len(found) - 1 + known, int(rejected))

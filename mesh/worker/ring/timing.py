@@ -50,7 +50,8 @@ class FrameArrivals:
         waited_s = min(late_s, busy_s)
         spent = list(before)
         if spent:
-            spent[-1] = spent[-1]._replace(onward_s=spent[-1].onward_s + late_s - waited_s)
+            queued_s, compute_s, network_s, onward_s = spent[-1]
+            spent[-1] = StageTimes(queued_s, compute_s, network_s, onward_s + late_s - waited_s)
         return [*spent, StageTimes(waited_s)]
 
 

@@ -107,7 +107,7 @@ class Drafter:
             if origin.confidence is not None:
                 self.curve.learn(origin.confidence, index < hits)
         tried = [origin.kind for origin in verified]
-        for kind in DraftSource:
+        for kind in DraftSource if tried else (DraftSource.MODEL,):
             count = tried.count(kind)
             if count:
                 wrong = hits < len(tried) and tried[-1] == kind

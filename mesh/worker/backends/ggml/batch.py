@@ -53,13 +53,20 @@ class BatchArrays:
             yield slice(first, last)
             first = last
 
-    def fill(self, tokens: np.ndarray, positions: np.ndarray, sequences: np.ndarray, wanted: np.ndarray) -> None:
-        """Write the token ids, positions, sequence ids and output flags of llama.cpp's next batch."""
-        count = self.batch.n_tokens = len(tokens)
-        self._tokens[:count] = tokens
+    def fill(
+        self, tokens: np.ndarray | None, positions: np.ndarray, sequences: np.ndarray, wanted: np.ndarray | None
+    ) -> None:
+        """Write the token ids, positions, sequence ids and output flags of llama.cpp's next batch.
+
+        A caller that always passes None for `tokens` or for `wanted` gets zeros there.
+        """
+        count = self.batch.n_tokens = len(positions)
         self._positions[:count] = positions
         self._sequences[:count] = sequences
-        self._wanted[:count] = wanted
+        if tokens is not None:
+            self._tokens[:count] = tokens
+        if wanted is not None:
+            self._wanted[:count] = wanted
 
     def with_states(self, states: np.ndarray, *, tokens: bool = True) -> LlamaBatch:
         """The filled batch with a state for each row, [rows, elements], beside its `tokens` or in their place."""

@@ -8,7 +8,7 @@ second sequence references them. So a sequence that goes back, as after rejected
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import pairwise
 from typing import Final
 
@@ -53,14 +53,15 @@ class SequenceCache(SequenceSlots):
         self._filled[part.seq_id] = part.position + part.num_tokens
         return self._sequences[part.seq_id]
 
-    @contextmanager
-    def keeping_windows(self, parts: Sequence[BatchSlice]) -> Iterator[None]:
+    def keeping_windows(self, parts: Sequence[BatchSlice]) -> AbstractContextManager[None]:
         """While the entered `parts` are computed, keep the windows that sequences need if their drafts are rejected.
 
         The branches of a tree need nothing: they share their trunk's window.
         """
         self._steps += 1
-        for part in parts if self.window else ():
+        if not self.window:
+            return nullcontext()
+        for part in parts:
             self._drafted[part.seq_id] = part.position + part.num_tokens - part.num_drafts, self._steps
         self._drafted = {
             seq_id: (position, step)
@@ -72,8 +73,7 @@ class SequenceCache(SequenceSlots):
             seq_id == parts[0].seq_id and position >= parts[0].position
             for seq_id, (position, _) in self._drafted.items()
         )
-        with nullcontext() if is_alone or not self._drafted else self._keeping_drafted():
-            yield
+        return nullcontext() if is_alone or not self._drafted else self._keeping_drafted()
 
     @contextmanager
     def _keeping_drafted(self) -> Iterator[None]:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import lru_cache
 from itertools import pairwise
 from typing import Any, Final
 
@@ -175,32 +177,61 @@ class Context:
 
         Returns `out`. If it `lends`, it may instead return llama.cpp's own logits, valid until the next `compute`.
         """
-        # Only the first stage reads token ids, and only the last has outputs in llama.cpp's sense.
-        tokens = given if self._a.first else np.zeros(len(given), np.int32)
-        outputs = wanted if self._a.last else np.zeros(len(given), bool)
-        written = 0
         width = self.head.width if self.head is not None and self._reads_final_states else self._taps.width
         self.head_states = np.empty((len(given), width), np.float32)
+        if len(given) == 1:  # a lone stream waits for this step, and each call of numpy costs it several microseconds
+            self._launch(given, positions, sequences, wanted, embeddings=embeddings, rotary=rotary)
+            return self._collect(out, self.head_states, lends=lends)
+        outputs = wanted if self._a.last else np.zeros(len(given), bool)
+        written = 0
         for span in self._spans(sequences, outputs, self._text_rows if embeddings is None else ROWS):
-            ids = self.sums.own_tokens(tokens[span]) if self.sums is not None and self._a.first else tokens[span]
-            self._rows.fill(ids, positions[span], sequences[span], outputs[span])
-            if self._cut is not None and not self._a.first:
-                self._cut.write(given[span])
-            if self._cut is not None and self.mrope:
-                self._cut.write_positions(np.tile(positions[span], (3, 1)) if rotary is None else rotary[:, span])
-            batch = self._rows.batch if embeddings is None else self._rows.with_states(embeddings[span], tokens=False)
-            self._decode(batch)
-            is_whole = span.stop - span.start == len(given)
-            count = len(out) if is_whole else int(wanted[span].sum())
-            if lends and is_whole and count and self._a.last and not self._gives_final_states:
-                out = self._view(self.call.llama_get_logits, out)
-            else:
-                self._read_outputs(out[written : written + count])
+            self._launch(
+                given[span],
+                positions[span],
+                sequences[span],
+                wanted[span],
+                embeddings=None if embeddings is None else embeddings[span],
+                rotary=None if rotary is None else rotary[:, span],
+            )
+            if span.stop - span.start == len(given):
+                return self._collect(out, self.head_states, lends=lends)
+            count = int(wanted[span].sum())
+            self._collect(out[written : written + count], self.head_states[span], lends=False)
             written += count
-            if self._reads_final_states:
-                self._read(nextn_functions(self._lib).get, self.head_states[span])
-            elif width:
-                self._taps.read(self.head_states[span])
+        return out
+
+    def _launch(
+        self,
+        given: np.ndarray,
+        positions: np.ndarray,
+        sequences: np.ndarray,
+        wanted: np.ndarray,
+        *,
+        embeddings: np.ndarray | None,
+        rotary: np.ndarray | None,
+    ) -> None:
+        """Hand llama.cpp rows that make one batch. The arguments are those of `compute`."""
+        tokens = None
+        if self._a.first:
+            tokens = given if self.sums is None else self.sums.own_tokens(given)
+        elif self._cut is not None:
+            self._cut.write(given)
+        # Only the first stage reads token ids, and only the last has outputs in llama.cpp's sense.
+        self._rows.fill(tokens, positions, sequences, wanted if self._a.last else None)
+        if self._cut is not None and self.mrope:
+            self._cut.write_positions(np.tile(positions, (3, 1)) if rotary is None else rotary)
+        self._decode(self._rows.batch if embeddings is None else self._rows.with_states(embeddings, tokens=False))
+
+    def _collect(self, out: np.ndarray, head_states: np.ndarray, *, lends: bool) -> np.ndarray:
+        """Wait for the batch, and read its rows of `out` and of `head_states`. Returns as `compute`."""
+        if lends and len(out) and self._a.last and not self._gives_final_states:
+            out = self._view(self.call.llama_get_logits, out)
+        else:
+            self._read_outputs(out)
+        if self._reads_final_states:
+            self._read(nextn_functions(self._lib).get, head_states)
+        elif head_states.size:
+            self._taps.read(head_states)
         return out
 
     @contextmanager
@@ -378,7 +409,12 @@ class Context:
     def _view(self, getter: Any, like: np.ndarray) -> np.ndarray:
         if not (address := getter(self._context)):
             raise RuntimeError(f"llama.cpp gave no output: {self._lib.last_errors()}")
-        return array_at(address, like.size, np.float32).reshape(like.shape)
+        return _floats_at(address, like.shape)
+
+
+@lru_cache(maxsize=16)  # llama.cpp's outputs seldom move
+def _floats_at(address: int, shape: tuple[int, ...]) -> np.ndarray:
+    return array_at(address, math.prod(shape), np.float32).reshape(shape)
 
 
 def sequence_slots(held: GgufSlice, a: Assignment) -> int:

@@ -115,6 +115,9 @@ class GraphCut:
 
     def write(self, rows: np.ndarray) -> None:
         """Set the next batch's incoming states from float32 [rows, width]."""
+        if _fills_rows(self._incoming, rows):
+            self._inputs[0][: rows.size] = rows.ravel()
+            return
         first = 0
         for state, memory in zip(self._incoming, self._inputs, strict=True):
             own = rows[:, first : first + state.width].reshape(len(rows), state.outer, state.inner)
@@ -139,6 +142,10 @@ class GraphCut:
     def read(self, out: np.ndarray) -> None:
         """Wait for the last batch, and copy its outgoing states to float32 [rows, width]."""
         self._lib.call.llama_synchronize(self._context)
+        if _fills_rows(self._outgoing, out):
+            target = ctypes.addressof(ctypes.c_char.from_buffer(out))  # far cheaper than `out.ctypes`
+            self._lib.call.ggml_backend_tensor_get(self._results[0], target, 0, out.nbytes)
+            return
         first = 0
         for state, tensor in zip(self._outgoing, self._results, strict=True):
             values = np.empty((state.outer, len(out), state.inner), np.float32)
@@ -202,6 +209,11 @@ def host_buffer_type(lib: Library, gpu: int | None) -> int:
     """The buffer type in which llama.cpp keeps the outputs of a context on `gpu`, or on the CPU."""
     pinned = gpu is not None and lib.call.ggml_backend_dev_host_buffer_type(gpu)
     return int(pinned or lib.call.ggml_backend_cpu_buffer_type())
+
+
+def _fills_rows(states: Sequence[CrossingState], rows: np.ndarray) -> bool:
+    """Whether one tensor crosses the cut, laid out as `rows` are."""
+    return len(states) == 1 and states[0].outer == 1 and states[0].inner == rows.shape[1]
 
 
 def _storage(tensors: Sequence[int]) -> list[int]:

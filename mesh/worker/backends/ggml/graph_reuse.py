@@ -49,8 +49,8 @@ class GraphReuse:
             self._offset = next((at for at in offsets if _GraphBatch.from_address(graph + at).sched == scheduler), 0)
 
     def expect(self, sequences: np.ndarray) -> None:
-        """Announce the sequence id of each row of the next batch."""
-        before, self._ids = self._ids, sequences.astype(np.int32).tobytes()
+        """Announce the sequence id of each row of the next batch, int32 [rows]."""
+        before, self._ids = self._ids, sequences.tobytes()
         if self._offset and before != self._ids and len(before) == len(self._ids):
             batch = _GraphBatch.from_address(self._last_graph(self._context) + self._offset)
             if batch.n_tokens == len(sequences) and ctypes.string_at(batch.seq_id[0], len(before)) == before:

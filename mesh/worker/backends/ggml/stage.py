@@ -150,6 +150,8 @@ class GgmlStage(WholeStage):
 
     def _with_taps(self, output: BatchOutput, parts: Sequence[BatchSlice], rows: BatchRows, taps: Any) -> BatchOutput:
         """Add what a draft head reads to a step's output. `taps` are those that came from earlier stages."""
+        if self.head is None and not self._a.drafting.taps:
+            return output
         states_for_head = self._context.head_states
         if not self._a.last:
             return output._replace(states=self._taps.joined(output.states, taps, states_for_head))
@@ -219,19 +221,30 @@ class GgmlStage(WholeStage):
 
     def _compute(self, parts: Sequence[BatchSlice], rows: BatchRows, given: np.ndarray) -> np.ndarray:
         """Run the batch and return float32 [wanted rows, hidden or vocabulary]."""
-        sequences = np.array([own for part in parts for own in [self._cache.enter(part)] * part.num_tokens])
+        positions: list[int] = []
+        sequences: list[int] = []
+        is_one_pass = True
+        for part in parts:
+            positions += range(part.position, part.position + part.num_tokens)
+            sequences += [self._cache.enter(part)] * part.num_tokens
+            is_one_pass &= not part.images and part.adapters == parts[0].adapters
+        arrays = given, np.array(positions, np.int32), np.array(sequences, np.int32)
         with self._cache.keeping_windows(parts):
-            return self._compute_passes(parts, rows, given, sequences)
+            if not is_one_pass:
+                return self._compute_passes(parts, rows, *arrays)
+            self._context.use_adapters(parts[0].adapters)
+            return self._context.compute(*arrays, rows.wanted, self._empty(rows), lends=self._lends_logits)
 
     def _compute_passes(
-        self, parts: Sequence[BatchSlice], rows: BatchRows, given: np.ndarray, sequences: np.ndarray
+        self,
+        parts: Sequence[BatchSlice],
+        rows: BatchRows,
+        given: np.ndarray,
+        positions: np.ndarray,
+        sequences: np.ndarray,
     ) -> np.ndarray:
-        """As `_compute`, for rows that belong to llama.cpp's `sequences`."""
-        positions = np.array([part.position + row for part in parts for row in range(part.num_tokens)])
+        """As `_compute`, for rows with images or with several sets of adapters. `sequences` are llama.cpp's ids."""
         out = self._empty(rows)
-        if not any(part.images or part.adapters != parts[0].adapters for part in parts):
-            self._context.use_adapters(parts[0].adapters)
-            return self._context.compute(given, positions, sequences, rows.wanted, out, lends=self._lends_logits)
         context, places, states_for_head = self._context, rows.wanted.cumsum() - 1, []
         rotary = _rotary(parts) if context.mrope else np.empty((0, len(positions)))
         found = passes(parts, context.adapters.active)
@@ -272,7 +285,7 @@ class GgmlStage(WholeStage):
         shared cache, even in a position that was freed, reaches every sequence. Likewise, on any device, llama.cpp
         starts a recurrent state by multiplying a free one by zero.
         """
-        checked = [part._replace(num_logits=max(1, part.num_logits)) for part in parts]  # a NaN shows only in outputs
+        checked = [part if part.num_logits else part._replace(num_logits=1) for part in parts]  # only outputs show NaN
         checked_rows = self._rows(checked)
         output = self._output(self._compute(checked, checked_rows, given), checked_rows)
         damaged = {int(rows.owners[row]) for row in damaged_rows(given)} if given.ndim > 1 else set()

@@ -112,6 +112,8 @@ class DiskTier:
         if self._restore_point is not None:
             ends += [end] * (start // STATE_INTERVAL < end // STATE_INTERVAL)
             ends = [self._restore_point(seq.seq_id, each) for each in ends]
+        if not ends and start // BLOCK == end // BLOCK:
+            return
         if is_last and needs_prefix(seq, recurrent=self._recurrent):
             start = 0  # the blocks are useless without the first ones, so those are the last to be touched
         if segments := [

@@ -57,8 +57,9 @@ class BulkClassifier:
 
         The step's `sent_s` is the present time.
         """
-        for source in (fork.source for fork in step.forks if fork.move):  # it ends without an END
-            self.end(source)
+        for fork in step.forks:
+            if fork.move:  # its source ends without an END
+                self.end(fork.source)
         seq_ids = set(step.seq_ids)
         self._row_bytes = size_bytes / step.rows or self._row_bytes  # a step that the next stage caches has no bytes
         follows_decode, self._was_decode = self._was_decode, seq_ids <= self._prompted
