@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
 
+from mesh.worker.backends.contract import BatchSlice
+from mesh.worker.ring.frames import SamplingSetup, StepFrame
+from mesh.worker.ring.sampler import Sampler
 from mesh.worker.ring.timing import FrameArrivals, PassTimes, StageTimes
 
 #: The sender's clock is so far ahead.
@@ -45,3 +49,15 @@ def test_a_link_that_nobody_measured_gets_an_equal_share():
     turn.end(1.0, 0.0)
     turn.add([StageTimes(), StageTimes()], 0.0)
     assert turn.end(2.0, 0.0)["links"] == [0.5, 0.5]
+
+
+def test_a_result_leaves_before_its_timings_are_added_up(monkeypatch):
+    order = []
+    add = PassTimes.add
+    monkeypatch.setattr(PassTimes, "add", lambda *arguments: order.append("timings") or add(*arguments))
+    sampler = Sampler(lambda *_: 3, 16, clock=lambda: 0.0)
+    step = StepFrame([BatchSlice(1, 0, 1, 1)], [SamplingSetup(1, "r", 0, 9, b"", [], 1)], spent=[StageTimes(0.0, 0.5)])
+    sampler.begin(step)
+    _, (token,), _ = sampler.take(step, np.zeros((1, 8)), on_sampled=lambda sampled: order.append(sampled[0].tokens))
+    assert order == [[3], "timings"]
+    assert token.timings["stages"] == [[0.0, 0.5, 0.0]]
