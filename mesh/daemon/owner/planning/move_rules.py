@@ -28,7 +28,7 @@ Noticing
 1. A *change* is any new slowdown or its end, a slow link or its end, a new site, or a missing standby. It is also a
    round trip, a device's free memory, or the job's first measured steps, if they are off by a factor of 1.5.
 2. A link is *slow* if the ring's frames take 1.5 times as long on it as its probes promised, and that makes a token
-   take a quarter longer. Frames are the judge because probes are small and rare: they miss jitter, loss and a narrowed
+   take a tenth longer. Frames are the judge because probes are small and rare: they miss jitter, loss and a narrowed
    line. Plans use the frames' time until half an hour after the last slow frame.
 3. New requests prefer a faster replica at once, because that costs nothing (`mesh.daemon.owner.requests.shares`).
 4. The ring is planned again once a change has lasted a minute, so a slow half minute moves nothing. After two moves
@@ -87,7 +87,6 @@ from topology.replan.keep import STAY, TOLERANCE
 FACTOR: Final = 1.5
 #: Rule 2. Congestion lasts 24 minutes on average (Greyhound, USENIX ATC 2025).
 LINK_REMEMBERED_S: Final = 1800.0
-_LINK_SHARE: Final = 0.25
 #: Rule 4: how long a change must last, and for how long a move counts as recent.
 STEADY_S: Final = 60.0
 REMEMBERED_S: Final = 3600.0
@@ -105,7 +104,7 @@ SHUNNED_S: Final = 1800.0
 def is_link_slow(met_s: float, promised_s: float, pass_s: float) -> bool:
     """Rule 2: whether links are slow on which a pass of `pass_s` around the ring has spent `met_s`."""
     added_s = met_s - promised_s
-    return met_s > FACTOR * promised_s and added_s > _LINK_SHARE * (pass_s - added_s)
+    return met_s > FACTOR * promised_s and added_s > TOLERANCE * (pass_s - added_s)
 
 
 def steady_s(recent_moves: int) -> float:
