@@ -116,8 +116,18 @@ class GgmlShard(GgmlStage):
             out[damaged > 0] = np.nan
         if not self._a.last or rows.pooled or not len(out):
             return out
-        pieces = self._group.gather(out, 0, self._timeout_s)
-        return out if pieces is None else np.concatenate([piece.reshape(len(out), -1) for piece in pieces], axis=1)
+        return self._gathered(out)
+
+    def _gathered(self, own: np.ndarray) -> np.ndarray:
+        """Join all shards' logits at rank 0. The other ranks return their `own`."""
+        logits = np.empty((len(own), self.vocab), np.float32)
+        if self._a.rank0:
+            logits[:, : self._own_vocab] = own  # while the others' are on their way
+        if (pieces := self._group.gather(own, 0, self._timeout_s)) is None:
+            return own
+        others = [piece.reshape(len(own), -1) for piece in pieces[1:]]
+        np.concatenate(others, axis=1, out=logits[:, self._own_vocab :])
+        return logits
 
     def _empty(self, rows: BatchRows) -> np.ndarray:
         if not self._a.last or rows.pooled:
