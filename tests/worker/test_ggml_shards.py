@@ -2,8 +2,11 @@
 
 import functools
 import itertools
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import replace
+from queue import SimpleQueue
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -12,6 +15,8 @@ from gguf import GGML_QUANT_SIZES, GGMLQuantizationType, dequantize
 from benchmarks.families.architectures import SHARDS_CLOSE, load, load_shards
 from benchmarks.families.local_shards import LocalShards, shards_of
 from benchmarks.families.tiny_gguf import LAYERS, VOCAB, write
+from benchmarks.floor.shards import BareShard, halves
+from benchmarks.floor.stages import TOP_K
 from mesh.errors import ModelError, RequestError
 from mesh.models.blocks.manifest import Manifest, TensorRange
 from mesh.models.gguf_parts import parts
@@ -25,6 +30,7 @@ from mesh.worker.backends.ggml.model_spec import spec_of
 from mesh.worker.backends.ggml.sharded_stage import GgmlShard
 from mesh.worker.backends.ggml.sizes import layers_of
 from mesh.worker.ring.cache.rewinding import RewindingStage
+from mesh.worker.ring.sampling import sample
 from tests.support import vulkan
 from topology import ModelSpec
 from transport import TransportError
@@ -179,6 +185,20 @@ def test_a_shard_with_several_threads_makes_the_same_sums_as_a_shard_with_one(mo
     ]
     with closing(LocalShards(shards)) as stage:
         assert apart(conversation([stage]), conversation(loaded(path))) < SHARDS_CLOSE
+
+
+def test_the_benchmarks_bare_shards_decode_the_tokens_of_the_whole_model(model_of, loaded):
+    path, inboxes = model_of("qwen3"), [SimpleQueue(), SimpleQueue()]
+
+    def bare(a):
+        own, other = inboxes[a.rank], inboxes[1 - a.rank]
+        return BareShard(a, Mock(send=lambda data: other.put(bytes(data)), receive=lambda _: own.get(timeout=20)))
+
+    whole, tokens = loaded(path), [0]
+    for index in range(8):
+        tokens.append(sample(step(whole, [BatchSlice(1, index, 1, 1)], tokens[-1:]).logits[0], TOP_K, index))
+    with ThreadPoolExecutor(2) as threads:
+        assert list(threads.map(list, [bare(a).decode(8) for a in halves(path)])) == [tokens[1:]] * 2
 
 
 def with_random_blocks(source, target, kind):
