@@ -23,9 +23,12 @@ Rules:
    - The survivors stay until the replacement's weights are on disk, unless another job or a task needs their memory.
    - If the replacement changes the survivors' layers and loads for 20 s or more, it first waits for the lost site: for
      a tenth of the load's time, and 15 s at most.
-   - When the site returns, the job goes back to its former plan if that serves no later. If the former plan needs a
-     transfer too, the job goes back unless the replacement's remaining wait is much shorter. It always keeps a
-     replacement that will serve within 1 s.
+   - When the site returns, the job goes back to its former plan, unless the replacement is known to serve sooner. If
+     the former plan has its weights on disk, the two waits are compared as they are. If it needs a transfer too, the
+     replacement's remaining wait must be much shorter: two measurements of one line can differ by a third, so a
+     smaller lead may be noise. Against a replacement that needs 100 s more, a load of 120 s therefore loses, whereas a
+     wait of 150 s with a transfer counts as a tie, and the job goes back.
+   - The job never goes back from a replacement that will serve within 1 s.
    - The job wakes the former plan's sleeping sites if that plan's wait, with the waking, is clearly shorter.
    - The job gives up the replacement for a third plan if that plan's wait is much shorter, and it drops no more of the
      job's constraints.

@@ -6,9 +6,12 @@ Terms:
   claimant may evict, in order. The planner evicts no more of them than it needs, and none if the claimant would not fit
   anyway (`topology.explain.eviction`).
 - A job is *held* while a user's submission keeps it running. Its *priority* lies between -100 and 100, by default 0.
-- An *on-demand model* is a job that is not held: a request has loaded it, and it stays until its keep-alive ends.
+- An *on-demand model* is a job that a request has loaded. Until it is ready, it is held like a submitted job of
+  priority 0. From then on nobody holds it, and it stays until its keep-alive ends. A job that stays after its last
+  submission was withdrawn counts as one too.
 - A *scaled replica* is a further ring that a job has gained because its requests queued.
 - A ring is *idle* once it has had no request for twice as long as it took to load, and at least for 5 s.
+  Until then it is *active*, even between two requests.
 - A *parked* worker keeps its weights while its job waits out an outage.
 - A *task* is a call of a user's function. Its process stays for the next task, and is *unused* until then.
 
@@ -16,33 +19,36 @@ Rules:
 
 1. Memory whose loss interrupts no answer is taken first: free memory, then the spare parts of KV caches and automatic
    mirrors, and then parked workers, the longest parked first. Every job, training and task may take it, so sites
-   publish it as free. But a job whose files were replaced finishes its requests first, because it cannot load again.
+   publish it as free. A job shrinks its KV caches at once, for which its workers read the model's files again. If
+   those files were replaced, that may fail, so the job keeps the spare memory until it has finished its requests.
 2. Task processes go next. Every job and training may evict them, because a task is tried again. Unused processes go
    first, the longest unused first. Running tasks follow, the lowest priority first, and of equals the latest started,
    which loses the least work. A task may evict only unused processes, and its own user's tasks of a lower priority.
 3. Jobs and trainings go last, the lowest priority first. A job may evict only those of a lower priority than its own.
    Against a job that another site owns, its priority counts as 0 at most, because any site can give its own jobs any
    priority. A training or a task evicts no job.
-4. On-demand models and scaled replicas have the priority -100 (`LOWEST`), because requests bring them back. Idle
-   replicas go first, and then the models, the least recently used first. A busy replica goes after the idle models and
-   before the busy ones, because its answers continue on another ring. A model with `keep_alive: -1` goes after them
-   all.
+4. Loaded on-demand models and scaled replicas have the priority -100 (`LOWEST`), because requests bring them back. So
+   a model that a request is loading, which still has the priority 0, may evict them. Idle replicas go first, and then
+   the models, the least recently used first. An active replica goes after the idle models and before the active ones,
+   because its answers continue on another ring. A model with `keep_alive: -1` goes after them all.
 5. If a new job would exceed its user's memory quota, that user's on-demand models without requests make room. Those
    that the new plan evicts anyway go first, and the others follow in the order of rule 4.
-6. A new job lets a model of the lowest priority finish its answers before it evicts that model. Meanwhile the model
-   starts no further request, or a busy model would never give way. A job does not wait if it has a positive priority,
+6. A new job lets a model of priority -100 finish its answers before it evicts that model. Meanwhile the model starts no
+   further request, or a model in constant use would never give way. A job does not wait if it has a positive priority,
    or if it is held and recovers from a loss.
-7. Nobody has submitted a longer context, a scaled replica or the recovery of an on-demand model. So these evict only
-   claims of the lowest priority among the jobs, whatever their own job's priority, and delay nobody's requests. A
-   longer context evicts such a claim if it has no request at the moment. The other two evict it only if it is idle.
+7. Nobody has submitted a longer context, a scaled replica or the recovery of an on-demand model. So these evict a job
+   or a replica only if its priority is exactly -100, whatever their own job's priority, and they hold back none of its
+   requests. A longer context evicts such a job if it has no request at the moment. The other two evict it only if it
+   is idle. Rules 1 and 2 still apply, so all three may evict running tasks.
 8. A longer context or a scaled replica evicts no job if it exceeds the memory quota of the callers who cause it.
    Otherwise requests would be a way around the quota.
 9. A guest may load nothing, so guests' requests start no replica. They may lengthen a context, because they would be
-   refused otherwise, but they evict no job for that.
+   refused otherwise, but they evict no job for that. They may evict tasks, even running ones (rule 2).
 
 Example: a full device has the held job S of priority 0, and the on-demand models A and B. A is idle, and B is
-answering. A request that loads the model C evicts A (rule 4). If that is not enough, C waits for B's answer, and evicts
-B too (rule 6). If C needed the memory of S as well, it would be refused (rule 3), and A and B would stay.
+answering. A request loads the model C, which has the priority 0 until it is ready, and so evicts A (rule 4). If that is
+not enough, C waits for B's answer, and evicts B too (rule 6). If C needed the memory of S as well, it would be refused,
+because their priorities are equal (rule 3), and A and B would stay.
 """
 
 from __future__ import annotations

@@ -23,9 +23,11 @@ Rules:
    nobody's access away. A model that a request has loaded is for all who could have loaded it at that peer, until a
    submission names its users.
 3. Share. A submission joins a running job of its model only if both are meant for the same users, so that joining
-   neither exposes a job nor locks anybody out. Otherwise it starts a job of its own.
-   - A submission that names nobody joins a job that its user could use even in a closed cluster, because the policy may
-     change. An account also needs the job to be one that all accounts may use in an open cluster.
+   neither exposes a job nor locks anybody out. Otherwise it starts a job of its own: the model is then loaded twice,
+   and takes its memory twice.
+   - A submission that names nobody joins only a job that its user could use even in a closed cluster, because the
+     policy may change. If the user is an account, the job must also be one that all accounts may use in an open
+     cluster.
    - A submission that names users joins only a job that its user may grant. If the job has named users, they must be
      the same. If it has not, it must be the user's own job, and the names must cover all who may use it in an open
      cluster.

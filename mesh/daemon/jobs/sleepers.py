@@ -14,8 +14,9 @@ Rules:
 2. Work wakes the set with the lowest total price that fits, among those that rules 3 to 5 allow. At equal prices it
    takes fewer sites, and then those that wake sooner. A site that is waking already counts as free. Each try takes a
    plan, so after 15 sets the search starts from all sleepers instead, and leaves out what it can, the dearest first.
-3. A site wakes only for the users that its `wake_users` match, by default `*`. Patterns do not match guests, who may
-   start nothing by default: the list must have the guest's name, or `@guests`.
+3. A site wakes only for the users that its `wake_users` match, by default `*`. Patterns do not match guests: the list
+   must have the guest's name, or `@guests`. Even a listed guest may load no model (`mesh.daemon.jobs.rights`). So a
+   guest's request wakes a site only for a job that exists, such as one whose sites sleep or whose context has to grow.
 4. Sites with a price wake only if their waker has a budget, and its rest pays for them all to wake and then to idle
    until they sleep again. That is the least that a start costs.
 5. A site that has failed to wake is passed over until its waker tries it again, so that work can take another.

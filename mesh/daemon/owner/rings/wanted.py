@@ -20,10 +20,10 @@ Rules:
 3. While requests queue, a job gains scaled replicas on idle devices. It gains the next only once the last one serves,
    because that may be enough. It stops at `max_replicas` rings, with the main ring and the listed replicas counted. The
    default is 8 for a model that a request has loaded, and 1 for a submitted job.
-4. Scaled replicas end one at a time, the youngest first, and none starts meanwhile. One ends, even with requests, if
-   its user's memory quota is exceeded, or if it would have to move, as from a drained site: a move might take busy
-   devices. Otherwise, when the load has fallen, one ends that has no requests and fetches no weights. While the main
-   ring is down, no scaled replica starts or ends.
+4. Scaled replicas end one at a time, and none starts meanwhile. Of those that qualify, the youngest ends. A replica
+   qualifies, even with requests, if its user's memory quota is exceeded, or if it would have to move, as from a drained
+   site: a move might take busy devices. If there is no such replica and the load has fallen, those qualify that have
+   no requests and fetch no weights. While the main ring is down, no scaled replica starts or ends.
 5. A ring keeps the standbys of its plan. One that has failed starts again after 10 s, so that it cannot fail in a loop.
 6. A ring that has decoded long texts for 3 s gets mirrors on vacant devices, because a loss would make it compute those
    texts again. A job gets none if it has `standbys`, has `mirror=false`, or has no memory quota left.
