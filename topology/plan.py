@@ -522,7 +522,6 @@ class Plan:
             Plain values that `json.dumps` accepts.
         """
         document = {"version": DOCUMENT_VERSION, **asdict(self), "model": self.model.to_dict()}
-        document["why"] = tuple(self.why)  # `asdict` keeps the subclass
         document["ring"] = list(self.ring)
         document["sites"] = list(self.sites)
         document["index"] = self.index
