@@ -32,7 +32,6 @@ from mesh.daemon.host.weights.holdings import HELD
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.host.workers import WorkerPool
 from mesh.daemon.jobs.appointments import Appointments
-from mesh.daemon.jobs.fetch import nothing_to_fetch
 from mesh.daemon.jobs.model import Inspector
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.network.measuring import LinkMeasurer
@@ -214,8 +213,7 @@ class ControlPlane:
             helpers=self.helpers,
             serves=s.serves,
             drafters=None if weights is None else weights.drafters,
-            fetch=nothing_to_fetch if weights is None else weights.fetch,
-            download=None if weights is None else weights.download,
+            hub=weights,
             workloads={
                 TRAINING: lambda job: TrainingRun(job, self.view, self._publish_jobs, s.inspect, self.helpers.plan)
             },
@@ -246,6 +244,7 @@ class ControlPlane:
             guard=s.guard,
             weights=weights,
             proves=proves,
+            store_pause=self._store_pause,
         )
         self.service.leases.owner_of = self.peer.owner_of
         self.power = self.view.sleepers = Power(
@@ -342,17 +341,13 @@ class ControlPlane:
         return MeshServicer(
             self.registry,
             self.view,
-            self.peer.status,
-            self.peer.elsewhere,
+            self.peer,
             self.any_job,
             caller=s.guard.caller,
             check_name=(lambda model, administrator, fetches: None) if weights is None else weights.names.check,
             published=None if weights is None else weights.published,
             directory=self.directory,
             read_training=read_submission,
-            forget=s.gossip.forget,
-            drain=self.peer.drain,
-            pause=self._pause,
             stored=self.keeper.flush,
             logs=logs,
             events=events,
@@ -461,9 +456,8 @@ class ControlPlane:
         if self.directory is not None:
             self.directory.modelfiles.note_change()
 
-    async def _pause(self, paused: bool) -> None:
+    async def _store_pause(self, paused: bool) -> None:
         await self._around.in_thread(partial(self._around.keep_paused, paused))
-        await self.peer.pause(paused)
 
     async def _resolve(self, model: str) -> str:
         return model if self.directory is None else await self.directory.resolve(model, User("", administrator=True))

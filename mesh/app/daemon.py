@@ -84,7 +84,7 @@ async def open_peer(
         control = _control_plane(config, base, guard, data, sleep_failure)
         sharing = SharingServicer(config, base.gossip, control, guard)
         if data.is_paused:
-            await control.peer.pause(True)
+            await control.peer.restore_pause()
         await sharing.lender.apply()
         if base.tasks is not None:
             control.on_load = base.tasks.leave

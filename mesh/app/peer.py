@@ -84,10 +84,16 @@ class Peer:
         guard: Guard | None = None,
         weights: SiteWeights | None = None,
         proves: Proves = by_id,
+        store_pause: Callable[[bool], Awaitable[None]] | None = None,
         wall: Callable[[], float] = time.time,
     ) -> None:
-        """Create the peer. The callback `proves` checks that a site really owns a job that it publishes in gossip."""
+        """Create the peer.
+
+        `proves` checks that a site really owns a job that it publishes in gossip. `store_pause` writes to disk whether
+        the site is paused.
+        """
         self._proves = proves
+        self._store_pause = store_pause
         self._wall = wall
         self._weights = weights
         self._cluster = cluster
@@ -142,6 +148,10 @@ class Peer:
         revoked = [] if self._cluster is None else self._cluster.describe()["revoked"]
         return [site for site in revoked if site != self.site]
 
+    def forget(self, site: str) -> bool:
+        """Drop a lost site from the members, and return whether there was one."""
+        return self._gossip.forget(site)
+
     def drain(self, drained: bool) -> None:
         """Start or end a drain, and publish it. A drained site takes no new shards, and jobs move away from it."""
         if drained != self._drained:
@@ -151,7 +161,14 @@ class Peer:
 
     async def pause(self, paused: bool) -> None:
         """Start or end a pause: a drain that ends the workers which have not moved within `PAUSE_S`."""
+        if self._store_pause is not None:
+            await self._store_pause(paused)
         self._is_paused = paused
+        await self._apply_pause(PAUSE_S)
+
+    async def restore_pause(self) -> None:
+        """Continue a pause that was stored before this peer started."""
+        self._is_paused = True
         await self._apply_pause(PAUSE_S)
 
     async def give_way(self, reason: str) -> None:

@@ -39,7 +39,7 @@ async def streaming(tmp_path, *, prompt=PROMPT, quota=None, lends=True, names="a
         world.step_s = 0.25
         world.lent = {name: {} for name in world.peers if lends}
         job = OwnedJob("j", "toy", "auto", {"stages": 2, "context": 2048, **constraints}, owner="a")
-        world.coordinator = coordinator(job, world, quota_left=quota or (lambda: math.inf))
+        world.coordinator = coordinator(job, world, quota)
         nursery.start_soon(world.coordinator.run)
         tokens = []
 

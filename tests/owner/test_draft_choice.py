@@ -18,7 +18,7 @@ from mesh.daemon.owner.restart.stored import StoredJob
 from mesh.daemon.owner.ring_state import wire_epoch
 from mesh.errors import NO_SOURCE, ModelError, QuotaExceeded, WorkerError
 from mesh.wire.v1 import peer_pb2
-from tests.support.owner.job_fakes import SPEC, World, helpers_here, write_tokenizer
+from tests.support.owner.job_fakes import SPEC, NoOtherJobs, World, helpers_here, write_tokenizer
 from topology.model import DraftHeadSpec
 
 #: 1.1 billion parameters, 4.3 GB.
@@ -76,7 +76,7 @@ async def far_job(folder, drafts, *, owner="c", memory=2500 * MB, model=LARGE, b
     async with trio.open_nursery() as nursery:
         world, shelf = far_world(folder, nursery, drafts, memory, model)
         job = OwnedJob("j", "toy", "auto", {"context": 64, **constraints}, owner=owner)
-        more = {"admit": admit, "quota_left": lambda: 0} if admit else {}
+        more = {"admit": admit, "other_jobs": NoOtherJobs(lambda: 0)} if admit else {"other_jobs": NoOtherJobs()}
         running = world.coordinator = Coordinator(
             job, world, shelf, lambda: None, spawn=nursery.start_soon, helpers=helpers_here(), drafters=shelf, **more
         )

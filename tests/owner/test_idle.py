@@ -115,7 +115,7 @@ async def test_a_model_from_the_hub_is_fetched_before_it_is_planned(tmp_path, au
 
     async with trio.open_nursery() as nursery:
         world = World(("a", "b"), nursery, write_tokenizer(tmp_path), MEMORY)
-        options = {"helpers": helpers_here(), "serves": None, "fetch": fetch}
+        options = {"helpers": helpers_here(), "serves": None, "hub": SimpleNamespace(fetch=fetch)}
         registry = Registry("a", world, world.inspector, nursery, lambda: None, **options)
         job, gone = (registry.submit(ADA, model, "auto", {"context": 64}) for model in ("toy", "org/gone"))
         world.coordinator = registry.get(job.id)

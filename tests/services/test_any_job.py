@@ -16,7 +16,7 @@ from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.requests.streams import RequestStreams
 from mesh.daemon.services.any_job import RETURN_S, AnyJob, status_from_gossip
 from mesh.daemon.services.mesh_service import MeshServicer
-from mesh.daemon.services.search import RESTARTED_S, SUCCESSION_S, SUSPECTED_S, OwnerSearch
+from mesh.daemon.services.search import RESTARTED_S, SUCCESSION_S, SUSPECTED_S, KnownOwner, OwnerSearch
 from mesh.daemon.services.server import AuthInterceptor, GrpcServer
 from mesh.daemon.services.slots import Slots
 from mesh.errors import JobNotFound, NotAllowed
@@ -33,7 +33,10 @@ ID = "a-request"
 
 def searching(successors, *, is_there=False, news=None):
     news = trio.Event() if news is None else news
-    return OwnerSearch(successors, lambda: is_there, lambda: news)
+    owners = SimpleNamespace(
+        known_owner=lambda job: KnownOwner("a", successors), is_alive=lambda site: is_there, next_change=lambda: news
+    )
+    return OwnerSearch("j", owners)
 
 
 async def test_a_stream_waits_for_the_successor_of_an_owner_that_has_restarted(autojump_clock):
@@ -49,14 +52,16 @@ async def test_a_job_without_successors_is_not_waited_for(autojump_clock):
         await searching(successors=False).wait_to_retry(JobNotFound("no job 'j'"))
 
 
-async def test_a_stream_that_began_before_its_job_had_successors_waits_for_them(autojump_clock):
-    appointed = []
-    search = OwnerSearch(False, lambda: False, trio.Event, lambda: bool(appointed))
-    appointed.append("b")
+@pytest.mark.parametrize("later", [KnownOwner("a", has_successors=True), KnownOwner("b", has_successors=False)])
+async def test_a_stream_that_began_before_its_job_had_successors_waits_for_them(later, autojump_clock):
+    known = {"j": KnownOwner("a", has_successors=False)}
+    owners = SimpleNamespace(known_owner=known.get, is_alive=lambda site: False, next_change=trio.Event)
+    search = OwnerSearch("j", owners)
+    known["j"] = later
     with pytest.raises(ConnectionLost):
         while True:
             await search.wait_to_retry(ConnectionLost("the owner is gone"))
-            appointed.clear()  # gossip has dropped the lost owner's entry
+            known["j"] = KnownOwner("", has_successors=False)  # gossip has dropped the lost owner's entry
     assert trio.current_time() >= SUCCESSION_S
 
 
@@ -98,8 +103,8 @@ class Peer(Registry):
             remote=lambda site: SimpleNamespace(check_place=trio.lowlevel.checkpoint),
         )
         self.any_job = AnyJob(self, view, lambda: dict(elsewhere), lambda site, caller, proof: None)
-        nothing = {"forget": None, "pause": None, "logs": None, "events": None}
-        self.servicer = MeshServicer(self, view, None, dict, self.any_job, caller=lambda metadata: LOCAL, **nothing)
+        nothing = {"logs": None, "events": None}
+        self.servicer = MeshServicer(self, view, None, self.any_job, caller=lambda metadata: LOCAL, **nothing)
 
     def usable(self, user, job):
         return SimpleNamespace(job=SimpleNamespace(rights=Rights(user.name), state="ready"), serve=self._serve)
@@ -197,9 +202,9 @@ async def test_the_disk_on_which_a_model_is_looked_for_holds_up_nobody_else(nurs
         threads.append(threading.current_thread())
         raise NotAllowed("there is no such model")
 
-    unused = dict.fromkeys(("forget", "pause", "logs", "events"))
+    unused = dict.fromkeys(("logs", "events"))
     view, jobs = SimpleNamespace(site="a"), Peer("a", nursery).any_job
-    servicer = MeshServicer(None, view, None, dict, jobs, caller=lambda metadata: LOCAL, check_name=refuse, **unused)
+    servicer = MeshServicer(None, view, None, jobs, caller=lambda metadata: LOCAL, check_name=refuse, **unused)
     context = SimpleNamespace(invocation_metadata=lambda: None)
     for call in (servicer.Plan, servicer.Submit):
         with pytest.raises(NotAllowed):

@@ -1,12 +1,14 @@
 """Losses and moves where weights take half an hour to travel, in virtual time."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
 from mesh.app import control_plane
 from mesh.daemon.host import leases
 from mesh.daemon.jobs import peers
+from mesh.daemon.jobs.fetch import nothing_to_fetch
 from mesh.daemon.network import calls
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.rings import race
@@ -157,10 +159,9 @@ def test_a_first_download_from_the_hub_outlasts_an_outage_and_a_restart(monkeypa
         if len(attempts) < 3:
             raise ModelError("nothing more came", reason=NO_SOURCE)
 
+    hub = SimpleNamespace(fetch=nothing_to_fetch, download=download)
     monkeypatch.setattr(peer, "inspect", inspect)
-    monkeypatch.setattr(
-        control_plane, "Registry", lambda *given, **more: Registry(*given, **more | {"download": download})
-    )
+    monkeypatch.setattr(control_plane, "Registry", lambda *given, **more: Registry(*given, **more | {"hub": hub}))
     with running("a", gib=12.0) as mesh:
         job = mesh.ask("a", lambda client: client.submit("toy"))
         mesh.until(lambda: len(attempts) == 2)

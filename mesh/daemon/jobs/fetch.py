@@ -36,9 +36,21 @@ def ignore_progress(done: int, total: int, waiting: str = "") -> None:
 
 #: Returns once a model of the hub can be inspected here. Raises ModelError and DeadlineExceeded.
 Fetch = Callable[[str, FetchListener], Awaitable[None]]
-#: Has the sites of a plan download and verify a model that is still at the hub. It gets the model's content
-#: (`ModelInfo.content`), each site's assignments, and a `FetchListener` for each site. Raises ModelError.
-Download = Callable[[str, Mapping[str, Sequence[Assignment]], Callable[[str], FetchListener]], Awaitable[None]]
+
+
+class HubDownloads(Protocol):
+    """The two steps in which a job gets its model from the hub. `SiteWeights` implements it."""
+
+    async def fetch(self, model: str, listener: FetchListener) -> None:
+        """Get as much of a model as planning needs. Raises ModelError and DeadlineExceeded."""
+
+    async def download(
+        self, content: str, shards: Mapping[str, Sequence[Assignment]], listener_of: Callable[[str], FetchListener]
+    ) -> None:
+        """Have the sites of a plan download and verify the weights. Raises ModelError.
+
+        `content` is `ModelInfo.content`. `shards` and `listener_of` give each site's assignments and its listener.
+        """
 
 
 async def nothing_to_fetch(model: str, listener: FetchListener) -> None:

@@ -12,13 +12,14 @@ model shares with a training: cancelling, failing, and releasing the workers at 
 
 from __future__ import annotations
 
-import math
 from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Protocol
 
 import trio
 
 from mesh.daemon.jobs.drafts import Drafters
-from mesh.daemon.jobs.fetch import Download, Fetch, nothing_to_fetch
+from mesh.daemon.jobs.fetch import HubDownloads
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.helpers import Helpers
@@ -41,6 +42,19 @@ from topology import Plan
 Revive = Callable[[MainRing], Awaitable[None]]
 
 
+class OtherJobs(Protocol):
+    """What a job needs to know about the other jobs of its owner. `Registry` implements it."""
+
+    def quota_left(self, job: OwnedJob) -> float:
+        """Return the bytes that the job's submitter may still take, which are negative beyond the quota."""
+
+    def will_free_memory(self) -> bool:
+        """Whether a job is about to free memory, for which a first plan may wait."""
+
+    def cached_plan(self, job: OwnedJob, info: ModelInfo) -> Plan | None:
+        """Return the plan of an equal job that has ended and left prefixes on disk, or None."""
+
+
 class Coordinator(Workload):
     """The owner's control loop for a job that serves a model. Runs until the job is cancelled or fails."""
 
@@ -55,14 +69,11 @@ class Coordinator(Workload):
         *,
         spawn: Callable[..., None],
         helpers: Helpers,
+        other_jobs: OtherJobs,
         served: RequestTotals | None = None,
         admit: Admit = lambda plan: None,
-        freeing: Callable[[], bool] = lambda: False,
-        quota_left: Callable[[], float] = lambda: math.inf,
         drafters: Drafters | None = None,
-        fetch: Fetch = nothing_to_fetch,
-        download: Download | None = None,
-        cached_plan: Callable[[ModelInfo], Plan | None] = lambda info: None,
+        hub: HubDownloads | None = None,
         sources: ModelSources | None = None,
     ) -> None:
         """Set up the coordinator. `run` starts it.
@@ -74,14 +85,11 @@ class Coordinator(Workload):
             on_change: Is called after any change of the job.
             spawn: Runs an async function in the daemon's nursery, so that it can outlast the job.
             helpers: The processes that plan and tokenise.
+            other_jobs: Tells what the owner's other jobs leave to this one.
             served: Counts the requests for the job's model.
             admit: Checks the first plan, and raises a MeshError to refuse it.
-            freeing: Returns whether other jobs are about to free memory, for which the first plan may wait.
-            quota_left: Returns the bytes that the job's user may still take.
             drafters: Finds draft models.
-            fetch: Gets from the hub as much of a model as planning needs.
-            download: Gets the weights from the hub, once there is a plan.
-            cached_plan: Returns the plan of an equal job that has ended and left prefixes on disk.
+            hub: Gets models from the hub. Without it, nothing is downloaded.
             sources: Tells whether a model's files were replaced, or lie only at sleeping sites.
         """
         super().__init__(job, on_change)
@@ -96,10 +104,16 @@ class Coordinator(Workload):
             cache_keys=self.cache_keys,
             served=served,
             spawn=spawn,
-            quota_left=quota_left,
+            quota_left=partial(other_jobs.quota_left, job),
         )
-        aids = PlanningAids(inspector, quota_left, drafters, freeing=freeing, cached_plan=cached_plan)
-        self.main = MainRing(self._context, admit, aids, fetch=fetch, download=download, sources=sources)
+        aids = PlanningAids(
+            inspector=inspector,
+            quota_left=self._context.quota_left,
+            drafters=drafters,
+            freeing=other_jobs.will_free_memory,
+            cached_plan=partial(other_jobs.cached_plan, job),
+        )
+        self.main = MainRing(self._context, admit, aids, hub=hub, sources=sources)
         #: Takes all requests for the job, and chooses a ring for each.
         self.requests = self.main.requests
         #: The job's other rings.

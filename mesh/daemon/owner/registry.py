@@ -33,7 +33,7 @@ import trio
 from mesh import compat
 from mesh.common.fair_limiter import FairLimiter
 from mesh.daemon.jobs.drafts import Drafters
-from mesh.daemon.jobs.fetch import Download, Fetch, nothing_to_fetch
+from mesh.daemon.jobs.fetch import HubDownloads
 from mesh.daemon.jobs.ids import job_of_ring, new_id
 from mesh.daemon.jobs.memory import Claim, Verdict, quota_victims, verdict_on
 from mesh.daemon.jobs.model import Inspector, ModelInfo
@@ -145,8 +145,7 @@ class Registry:
         helpers: Helpers,
         serves: Serves,
         drafters: Drafters | None = None,
-        fetch: Fetch = nothing_to_fetch,
-        download: Download | None = None,
+        hub: HubDownloads | None = None,
         workloads: Mapping[str, Begin] = MappingProxyType({}),
         token_hex: Callable[[int], str] = secrets.token_hex,
         is_open: Callable[[], bool] = lambda: False,
@@ -162,8 +161,7 @@ class Registry:
             helpers: The processes that plan and tokenise.
             serves: Tells whether a job runs the files that a model's name means now.
             drafters: Finds draft models. Without it, a job has only a draft model that its constraints name.
-            fetch: Gets from the hub as much of a model as planning needs.
-            download: Gets the weights from the hub, once there is a plan.
+            hub: Gets models from the hub. Without it, nothing is downloaded.
             workloads: Creates the control loop for each kind of job that serves no model, such as a training.
             token_hex: Draws the random part of a job's id.
             is_open: Returns whether the cluster's policy lets members use each other's models.
@@ -181,8 +179,7 @@ class Registry:
         self._helpers = helpers
         self._serves = serves
         self._drafters = drafters
-        self._fetch = fetch
-        self._download = download
+        self._hub = hub
         #: Makes `share` take one submission at a time, so that of two equal ones the second finds the first one's job.
         self._sharing_lock = trio.Lock()
         #: Limits how many plans are previewed at once.
@@ -564,17 +561,6 @@ class Registry:
         job.claimed_bytes = needed_bytes
         job.quota_bytes = user.quota.memory_bytes or math.inf
 
-    def _quota_left(self, job: OwnedJob) -> float:
-        """Return the bytes left in the memory quota of a job's submitter, after all its jobs, mirrors and replicas."""
-        submitter = job.rights.submitter
-        if math.isinf(job.quota_bytes) or (not job.quota_bytes and submitter.startswith(LOCAL)):
-            return math.inf
-        jobs = self._jobs_of(User(submitter))
-        mirror_bytes = sum(mirror.offer.standby.memory_bytes for owned in jobs for mirror in owned.mirrors)
-        job_bytes = sum(owned.charged_bytes for owned in jobs)
-        replica_bytes = sum(sum(plan.needed_bytes.values()) for owned in jobs for plan in owned.scaled.plans.values())
-        return job.quota_bytes - job_bytes - mirror_bytes - replica_bytes
-
     async def evict(self, request: peer_pb2.DisplaceRequest) -> None:
         """Evict a job, or a replica that follows load, and wait until its workers are gone.
 
@@ -696,19 +682,33 @@ class Registry:
             on_change=changed,
             spawn=self._nursery.start_soon,
             helpers=self._helpers,
+            other_jobs=self,
             served=served or self.metrics.count_for(shown(job.model)),
             admit=admit,
-            freeing=lambda: any(other.frees_memory for other in self),
-            quota_left=partial(self._quota_left, job),
             drafters=self._drafters,
-            fetch=self._fetch,
-            download=self._download,
-            cached_plan=partial(self._cached_plan, job),
+            hub=self._hub,
             sources=self.sources,
         )
         return coordinator
 
-    def _cached_plan(self, job: OwnedJob, info: ModelInfo) -> Plan | None:
+    # ---------------------------------------------------------------- for the coordinators (`OtherJobs`)
+
+    def quota_left(self, job: OwnedJob) -> float:
+        """Return the bytes left in the memory quota of a job's submitter, after all its jobs, mirrors and replicas."""
+        submitter = job.rights.submitter
+        if math.isinf(job.quota_bytes) or (not job.quota_bytes and submitter.startswith(LOCAL)):
+            return math.inf
+        jobs = self._jobs_of(User(submitter))
+        mirror_bytes = sum(mirror.offer.standby.memory_bytes for owned in jobs for mirror in owned.mirrors)
+        job_bytes = sum(owned.charged_bytes for owned in jobs)
+        replica_bytes = sum(sum(plan.needed_bytes.values()) for owned in jobs for plan in owned.scaled.plans.values())
+        return job.quota_bytes - job_bytes - mirror_bytes - replica_bytes
+
+    def will_free_memory(self) -> bool:
+        """Whether any of these jobs is about to free memory."""
+        return any(coordinator.frees_memory for coordinator in self)
+
+    def cached_plan(self, job: OwnedJob, info: ModelInfo) -> Plan | None:
         """Return the plan of the latest equal job that was unloaded and has left prefixes on disk, or None."""
         wanted = (JobState.CANCELLED, info.spec.name, job.strategy, job.constraints)
         for coordinator in reversed(self._coordinators.values()):

@@ -34,7 +34,7 @@ from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.requests.streams import Events, JobMoved
 from mesh.daemon.owner.succession.claims import claim_of
 from mesh.daemon.owner.verification import verify
-from mesh.daemon.services.search import LOST, NotForwarded, OwnerSearch
+from mesh.daemon.services.search import LOST, KnownOwner, NotForwarded, OwnerSearch
 from mesh.daemon.trust.guard import Caller, user_of
 from mesh.errors import MeshError, PeerBusy
 from mesh.names.entries import JobLocation
@@ -280,7 +280,7 @@ class AnyJob:
 
         If the owner is lost, the call is retried at its successor.
         """
-        search = self._new_search(job)
+        search = OwnerSearch(job, owners=self)
         while True:
             owner = None
             try:
@@ -296,7 +296,7 @@ class AnyJob:
         self, request: mesh_pb2.JobRef, caller: Caller, credential: str
     ) -> AsyncGenerator[mesh_pb2.JobStatus, None]:
         """Yield a job's status after every change, also across a change of owner."""
-        search = self._new_search(request.job)
+        search = OwnerSearch(request.job, owners=self)
         while True:
             try:
                 async with aclosing(self._watch_present_owner(request, caller, credential)) as statuses:
@@ -381,7 +381,7 @@ class AnyJob:
         another peer by itself, so the owner waits a moment before it ends the request.
         """
         received = [*request.received]
-        search = self._new_search(request.job)
+        search = OwnerSearch(request.job, owners=self)
         was_forwarded = request.forwarded
         request.forwarded = True
         request.cache_salt = request.cache_salt or self._cache_salt(user_of(caller, self._view.site).name)
@@ -452,22 +452,18 @@ class AnyJob:
 
         await self.ask(request.job, caller, credential, call)
 
-    def _new_search(self, job: str) -> OwnerSearch:
-        """Create the retry state for one call about a job, from what is known of its owner now."""
-        first_owner, first_entry = self._elsewhere().get(job, ("", PublishedJob()))
+    def known_owner(self, job: str) -> KnownOwner:
+        """Return what gossip and the registry say about a job's owner now."""
+        site, entry = self._elsewhere().get(job, ("", PublishedJob()))
+        return KnownOwner(site, has_successors=job in self._registry or bool(entry.successors))
 
-        def appointed() -> bool:
-            if job in self._registry:
-                return True
-            owner, entry = self._elsewhere().get(job, (first_owner, PublishedJob()))
-            return owner != first_owner or bool(entry.successors)
+    def is_alive(self, site: str) -> bool:
+        """Whether gossip still counts the site as alive."""
+        return self._view.alive(site)
 
-        return OwnerSearch(
-            successors=job in self._registry or bool(first_entry.successors),
-            is_there=lambda: self._view.alive(first_owner),
-            changed=lambda: self._owners_changed,
-            appointed=appointed,
-        )
+    def next_change(self) -> trio.Event:
+        """Return the event that the next `refresh_owners` sets."""
+        return self._owners_changed
 
     async def tokenize(self, request: mesh_pb2.GenerateRequest, caller: Caller, credential: str) -> mesh_pb2.Tokenized:
         """Tokenise the request's prompt with the job's tokenizer."""

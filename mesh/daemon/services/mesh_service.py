@@ -18,7 +18,7 @@ A submission takes this path to a ring that serves. The modules from step 2 on a
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import aclosing, contextmanager, suppress
 from functools import partial
 from typing import Any, Protocol, TypeVar, cast
@@ -27,7 +27,7 @@ import trio
 
 from mesh.common.logs import set_level
 from mesh.daemon.host.weights.published import PublishedModels
-from mesh.daemon.jobs.published import Elsewhere
+from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.jobs.sleepers import asleep_bytes
 from mesh.daemon.network.view import MeshView
@@ -68,6 +68,25 @@ class Read(Protocol):
     def __call__(self, last: int, *, follow: bool) -> AsyncGenerator[dict[str, Any], None]: ...
 
 
+class LocalPeer(Protocol):
+    """What clients may ask of this peer itself. `mesh.app.peer.Peer` implements it."""
+
+    def status(self, administrator: bool) -> dict[str, Any]:
+        """Return the peer's status. Only an `administrator` sees the paths of models."""
+
+    def elsewhere(self) -> Mapping[str, tuple[str, PublishedJob]]:
+        """Return the owner and the gossip entry of each job of another peer, by the job's id."""
+
+    def forget(self, site: str) -> bool:
+        """Drop a lost site, and return whether there was one."""
+
+    def drain(self, drained: bool) -> None:
+        """Stop accepting new shards at this site, or with False accept them again."""
+
+    async def pause(self, paused: bool) -> None:
+        """Do the same as `drain`, and also free the site's devices. A pause outlasts a restart."""
+
+
 class MeshServicer:
     """Implements the gRPC service `Mesh`, which clients call."""
 
@@ -75,8 +94,7 @@ class MeshServicer:
         self,
         registry: Registry,
         view: MeshView,
-        status: Callable[[bool], dict[str, Any]],
-        elsewhere: Elsewhere,
+        peer: LocalPeer,
         jobs: AnyJob,
         *,
         caller: Callable[[Any], Caller],
@@ -84,9 +102,6 @@ class MeshServicer:
         published: PublishedModels | None = None,
         directory: ModelDirectory | None = None,
         read_training: ReadWork | None = None,
-        forget: Callable[[str], bool],
-        drain: Callable[[bool], None] = lambda drained: None,
-        pause: Callable[[bool], Awaitable[None]],
         stored: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
         logs: Read,
         events: Read,
@@ -96,8 +111,7 @@ class MeshServicer:
         Args:
             registry: The jobs that this peer owns.
             view: The sites, devices and links of the mesh, as gossip reports them.
-            status: Returns the peer's status. Its argument says whether the reader is an administrator.
-            elsewhere: Returns the jobs that other peers have published.
+            peer: Reports this peer's status, and takes its operator's commands.
             jobs: Routes calls about a job to its owner.
             caller: Identifies a caller from the metadata of the call.
             check_name: Takes `(model, administrator, fetches)`. It raises if such a user may not name that model, or if
@@ -105,26 +119,19 @@ class MeshServicer:
             published: The models that users have published here.
             directory: Resolves the names of models. Without it, names are used as given.
             read_training: Checks the submission of a training. Without it, this peer takes none.
-            forget: Drops a lost site, and returns whether there was one.
-            drain: Stops accepting new shards at this site, or with False accepts them again.
-            pause: Does the same as `drain`, and also frees the site's devices.
             stored: Returns once the current state of this peer's jobs is on disk.
             logs: Reads the peer's recent log messages.
             events: Reads the mesh's recent events.
         """
         self._registry = registry
         self._view = view
-        self._status = status
-        self._elsewhere = elsewhere
+        self._peer = peer
         self._jobs = jobs
         self._caller = caller
         self._check_name = check_name
         self._published = published
         self._directory = directory
         self._read_training = read_training
-        self._forget = forget
-        self._drain = drain
-        self._pause = pause
         self._stored = stored
         self._logs = logs
         self._events = events
@@ -133,7 +140,7 @@ class MeshServicer:
 
     async def Status(self, request: mesh_pb2.StatusRequest, context: CallContext) -> mesh_pb2.Document:
         """Return the status of this peer, with its members, devices and jobs."""
-        document = await _encode_document(self._status(self._user(context).administrator))
+        document = await _encode_document(self._peer.status(self._user(context).administrator))
         document.peers[:] = self._view.others()
         return document
 
@@ -338,7 +345,7 @@ class MeshServicer:
         """Return the status of every known job, beginning with those that this peer owns."""
         for_client = self._jobs.for_client
         own = [for_client(coordinator.job.status()) for coordinator in self._registry]
-        others = self._elsewhere().items()
+        others = self._peer.elsewhere().items()
         return own + [for_client(status_from_gossip(job, owner, entry), entry) for job, (owner, entry) in others]
 
     async def Cancel(self, request: mesh_pb2.JobRef, context: CallContext) -> mesh_pb2.JobStatus:
@@ -392,7 +399,7 @@ class MeshServicer:
 
     async def Forget(self, request: mesh_pb2.SiteRef, context: CallContext) -> mesh_pb2.Document:
         """Drop a lost site from this peer's members, and stop looking for it."""
-        return mesh_pb2.Document(json=json.dumps({"forgotten": self._forget(request.site)}))
+        return mesh_pb2.Document(json=json.dumps({"forgotten": self._peer.forget(request.site)}))
 
     async def Drain(self, request: mesh_pb2.DrainRequest, context: CallContext) -> mesh_pb2.Document:
         """Drain or pause this site, so that jobs move to other sites, or end that."""
@@ -401,9 +408,9 @@ class MeshServicer:
     async def drain(self, request: mesh_pb2.DrainRequest) -> dict[str, Any]:
         """Drain or pause this site, or end that, and return the site's name and its new setting."""
         if request.pause:
-            await self._pause(request.drained)
+            await self._peer.pause(request.drained)
         else:
-            self._drain(request.drained)
+            self._peer.drain(request.drained)
         return {"site": self._view.site, "paused" if request.pause else "drained": request.drained}
 
     async def Logs(self, request: mesh_pb2.LogsRequest, context: CallContext) -> None:

@@ -7,7 +7,7 @@ long as somebody may still answer: a successor of the owner, or the owner itself
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from typing import NamedTuple, Protocol
 
 import trio
 
@@ -36,27 +36,42 @@ class NotForwarded(JobNotFound):
     """The job has moved, and the calling peer has to go there itself. It receives a JobNotFound, and so it searches."""
 
 
-class OwnerSearch:
-    """The retry state of a call whose job has lost its owner.
+class KnownOwner(NamedTuple):
+    """What this peer knows of a job's owner at one moment."""
 
-    Retries continue if the job had `successors` when the call began, if `appointed()` says that it has some by now, or
-    if `is_there()` says that the owner is still alive. `changed()` returns an event that is set when the owner may have
-    changed.
+    #: The other site that publishes the job; empty if none does.
+    site: str
+    #: Whether a site could take the job over. That is assumed for this peer's own jobs.
+    has_successors: bool
+
+
+class JobOwners(Protocol):
+    """What a search asks about the owners of jobs. `AnyJob` implements it."""
+
+    def known_owner(self, job: str) -> KnownOwner:
+        """Return what is known of the job's owner now."""
+
+    def is_alive(self, site: str) -> bool:
+        """Whether gossip still counts the site as alive."""
+
+    def next_change(self) -> trio.Event:
+        """Return an event that is set when any job's owner may have changed."""
+
+
+class OwnerSearch:
+    """The retry state of one call about a job, in case the job loses its owner.
+
+    Retries continue if the job has had successors or a new owner since the call began, or if its owner is still alive.
     """
 
-    def __init__(
-        self,
-        successors: bool,
-        is_there: Callable[[], bool],
-        changed: Callable[[], trio.Event],
-        appointed: Callable[[], bool] = lambda: False,
-    ) -> None:
-        self._has_successors = successors
-        self._appointed = appointed
-        self._is_there = is_there
-        self._changed = changed
+    def __init__(self, job: str, owners: JobOwners) -> None:
+        owner = owners.known_owner(job)
+        self._job = job
+        self._owners = owners
+        self._first_owner = owner.site
+        self._has_successors = owner.has_successors
         #: This event is taken before each attempt, so that a change during the attempt is not missed.
-        self._owner_changed = changed()
+        self._owner_changed = owners.next_change()
         #: The first error since the owner last answered. The caller gets it if the search fails.
         self._first_error: MeshError | None = None
         self._first_error_at = math.inf
@@ -77,12 +92,17 @@ class OwnerSearch:
             self._first_error = error
             self._first_error_at = trio.current_time()
             self._deadline = trio.current_time() + wait_s
-        self._has_successors = self._has_successors or self._appointed()
-        was_slow = isinstance(error, ConnectionLost) and self._is_there()
+        self._has_successors = self._has_successors or self._has_gained_successor()
+        was_slow = isinstance(error, ConnectionLost) and self._owners.is_alive(self._first_owner)
         if was_slow and self._has_successors:
             self._deadline = min(trio.current_time(), self._first_error_at + SUSPECTED_S) + SUCCESSION_S
         if not (self._has_successors or was_slow) or trio.current_time() > self._deadline:
             raise self._first_error
         with trio.move_on_after(self._backoff.next_s()):
             await self._owner_changed.wait()
-        self._owner_changed = self._changed()
+        self._owner_changed = self._owners.next_change()
+
+    def _has_gained_successor(self) -> bool:
+        """Whether the job has successors by now, or one has taken it over already."""
+        owner = self._owners.known_owner(self._job)
+        return owner.has_successors or owner.site not in ("", self._first_owner)

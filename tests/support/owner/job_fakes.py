@@ -214,10 +214,32 @@ class FakePeer:
         self.listeners.clear()
 
 
-def coordinator(job, world, **options) -> Coordinator:
+class NoOtherJobs:
+    """The `OtherJobs` of an owner with one job. `quota` returns the bytes that its user may still take."""
+
+    def __init__(self, quota=None):
+        self._quota = quota
+
+    def quota_left(self, job):
+        return math.inf if self._quota is None else self._quota()
+
+    def will_free_memory(self):
+        return False
+
+    def cached_plan(self, job, info):
+        return None
+
+
+def coordinator(job, world, quota=None) -> Coordinator:
     """The coordinator of a job in that world, with helpers that compute in this process."""
     return Coordinator(
-        job, world, world.inspector, lambda: None, spawn=world.nursery.start_soon, helpers=helpers_here(), **options
+        job,
+        world,
+        world.inspector,
+        lambda: None,
+        spawn=world.nursery.start_soon,
+        helpers=helpers_here(),
+        other_jobs=NoOtherJobs(quota),
     )
 
 

@@ -284,7 +284,7 @@ class SiteWeights:
     ) -> None:
         """Have the sites in `shards` download and hash a model that is still at the hub.
 
-        Implements `mesh.daemon.jobs.fetch.Download`.
+        See `mesh.daemon.jobs.fetch.HubDownloads`.
         """
         known = self._contents.get(content)
         if known is not None and known.outline:

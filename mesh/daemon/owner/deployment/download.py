@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import trio
 
-from mesh.daemon.jobs.fetch import Download, FetchListener
+from mesh.daemon.jobs.fetch import FetchListener, HubDownloads
 from mesh.daemon.jobs.progress import LoadProgress, LoadStep, weight_sizes
 from mesh.daemon.owner.job import OwnedJob
 from mesh.protocol.assignment import Assignment, assignments
@@ -15,7 +15,7 @@ from topology.plan import Plan
 
 
 async def download_for(
-    job: OwnedJob, plan: Plan, download: Download, progress: Callable[[LoadProgress, str], None]
+    job: OwnedJob, plan: Plan, hub: HubDownloads, progress: Callable[[LoadProgress, str], None]
 ) -> LoadProgress:
     """Have the plan's sites download the model, and return the loading progress so far. Raises ModelError.
 
@@ -42,5 +42,5 @@ async def download_for(
 
         return listener
 
-    await download(job.content, by_site, listener_for)
+    await hub.download(job.content, by_site, listener_for)
     return load

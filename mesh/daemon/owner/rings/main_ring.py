@@ -25,7 +25,7 @@ from typing import TypeVar
 import trio
 
 from mesh.daemon.jobs.deadlines import DISPLACE_DEADLINE_S
-from mesh.daemon.jobs.fetch import Download, Fetch
+from mesh.daemon.jobs.fetch import HubDownloads
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.progress import JobProgress, LoadProgress
 from mesh.daemon.jobs.sleepers import Sleeper, refusal
@@ -77,8 +77,7 @@ class MainRing(RingRunner):
         admit: Admit,
         aids: PlanningAids,
         *,
-        fetch: Fetch,
-        download: Download | None,
+        hub: HubDownloads | None,
         sources: ModelSources | None,
     ) -> None:
         job = context.job
@@ -90,8 +89,7 @@ class MainRing(RingRunner):
         self._reconcile = context.control.reconcile
         self._inspector = aids.inspector
         self._drafters = aids.drafters
-        self._fetch = fetch
-        self._download = download
+        self._hub = hub
         self._sources = sources
         self.serving.gather_prefixes = NearbyPrefixes(job, view).gather
         self.serving.may_hold = self._may_hold
@@ -161,7 +159,8 @@ class MainRing(RingRunner):
         """
         if self.job.plan is None:
             await self._wake_source(has_served=has_served)
-            await self._fetch(self.job.model, self._report_fetch)
+            if self._hub is not None:
+                await self._hub.fetch(self.job.model, self._report_fetch)
             if self.job.state == JobState.FETCHING:
                 self.job.set_progress(JobProgress())
                 self._transition(JobState.PLANNING)
@@ -455,14 +454,14 @@ class MainRing(RingRunner):
         Once bytes have arrived, a desired job outlasts an outage of the hub.
         """
         plan, _ = await super()._admit_first(plan)
-        if not self.model.outline or self._download is None:
+        if not self.model.outline or self._hub is None:
             return plan, None
         self.job.download_plan = plan  # so that a download of days outlasts a restart
         self._changed()
         has_begun = False
         while True:
             try:
-                return plan, await download_for(self.job, plan, self._download, self._report_download)
+                return plan, await download_for(self.job, plan, self._hub, self._report_download)
             except ModelError as error:
                 has_begun = has_begun or self.job.progress.loaded_bytes > 0
                 if not (has_begun and is_without_source(error) and self.job.is_desired):
