@@ -8,7 +8,7 @@ import trio
 
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.owner.planning.learning import FORGET_S
+from mesh.daemon.owner.planning.learning import CONFIRM_S, FORGET_S
 from mesh.daemon.owner.requests.pass_log import MEASURED, PassLog
 from tests.support.owner.job_fakes import SPEC, World, coordinator
 from topology.model import Drafting
@@ -20,13 +20,12 @@ def timings(compute_s, stages=2, **counts):
 
 @pytest.fixture
 async def ring(tmp_path, nursery):
-    running = coordinator(
-        OwnedJob("j", "toy", "auto", {"stages": 2}, owner="a"), World("ab", nursery, tmp_path, 1 << 30)
-    )
+    world = World("ab", nursery, tmp_path, 1 << 30)
+    running = coordinator(OwnedJob("j", "toy", "auto", {"stages": 2}, owner="a"), world)
     info = ModelInfo(SPEC, tmp_path, frozenset())
     running.job.amend_plan(await running.planning.plan(info))
     running.serving.passes = PassLog(2)
-    return SimpleNamespace(job=running.job, serving=running.serving, planning=running.planning, info=info)
+    return SimpleNamespace(job=running.job, serving=running.serving, planning=running.planning, info=info, world=world)
 
 
 def serve(ring, passes, gap_s, measured, tokens=1):
@@ -44,7 +43,7 @@ async def test_measured_passes_replace_the_prediction_and_correct_later_plans_fo
     assert serve(ring, 1000, 0.02, timings(0.004))
     predicted = ring.job.plan.predicted
     assert (predicted.token_ms, predicted.compute_ms, predicted.network_ms) == pytest.approx((20, 8, 12))
-    await trio.sleep(10)
+    await trio.sleep(CONFIRM_S)
     assert not serve(ring, 10_000, 0.04, timings(0.004))
     assert ring.job.plan.predicted.token_ms == pytest.approx(40, rel=0.01)
     assert [line for line in ring.job.plan.why if line.startswith(MEASURED)] == [
@@ -54,6 +53,17 @@ async def test_measured_passes_replace_the_prediction_and_correct_later_plans_fo
     await trio.sleep(FORGET_S)
     ring.planning.learning.update()
     assert (await ring.planning.plan(ring.info)).predicted.compute_ms == pytest.approx(first.predicted.compute_ms)
+
+
+async def test_passes_from_just_before_a_slowdown_is_known_correct_no_plan(ring, autojump_clock):
+    learning = ring.planning.learning
+    serve(ring, 1100, 0.02, timings(0.004))
+    await trio.sleep(CONFIRM_S / 2)
+    ring.world.slowdowns["b"] = 5.0
+    learning.watch(ring.job.plan, ring.world.snapshot())
+    await trio.sleep(CONFIRM_S)
+    learning.update()
+    assert learning.measured is None
 
 
 async def test_passes_with_drafts_give_the_rate_with_drafts_and_no_other(ring, autojump_clock):

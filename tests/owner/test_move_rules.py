@@ -75,6 +75,14 @@ def test_a_move_that_loses_is_undone_and_not_soon_repeated():
     assert trials.shunned(BEFORE, 3 * SHUNNED_S - 1)
 
 
+@pytest.mark.parametrize(("known", "way_back"), [({}, None), ({"ams/cpu": 4.0}, AMS)], ids=["since", "before"])
+def test_a_ring_does_not_move_back_to_a_device_that_has_slowed_since(known, way_back):
+    trials = Trials()
+    trials.begin(AMS, BEFORE, FRA, known)
+    trials.watch(mesh([site("ams", replace(cpu("cpu", 1 << 30, 1e9), slowdown=4.0))], {}))
+    assert trials.way_back(FRA, Pace(0.2, 1, 0), 0) is way_back
+
+
 def test_a_trial_with_few_answers_is_judged_at_its_end():
     trials = Trials()
     trials.begin(AMS, BEFORE, FRA)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from dataclasses import replace
 from typing import Final
 
@@ -23,6 +24,8 @@ from topology.snapshot import Snapshot
 
 #: How often at most the plan's figures are replaced: each change goes to the job's watchers and successors.
 AMEND_S: Final = 5.0
+#: Passes correct plans only once they are this old. By then a device or a link that has slowed them is known.
+CONFIRM_S: Final = 20.0
 #: After this long without new passes, plans go by the calibration again.
 FORGET_S: Final = 600.0
 #: Drafts are rarely accepted if they give less than this share of the tokens. Each further fall by `_STEP` counts anew.
@@ -36,6 +39,8 @@ class Learning:
         self._ring = ring
         self._serving = serving
         self._amended_s = -math.inf
+        #: The measurements that are younger than `CONFIRM_S`, with their times.
+        self._unconfirmed: deque[tuple[float, MeasuredRing]] = deque()
         self.links = MetLinks()
         self._has_compared = self._lacks_drafter = False
         #: The highest acceptance rate to plan with. Counted rates flatter a drafter, whose doubtful drafts stay unsent.
@@ -70,8 +75,6 @@ class Learning:
     def watch(self, plan: Plan, snapshot: Snapshot) -> None:
         """Note which of the serving ring's devices and links are slow. Call it before `update`."""
         speed, devices = self._ring.speed, slow_devices(plan, snapshot)
-        if speed.devices and not devices:
-            self._serving.passes = PassLog(len(plan.stages))
         before = speed.devices, bool(speed.links_s)
         speed.devices = devices
         self.links.observe(plan, snapshot, self._serving.paces.last_pass, trio.current_time())
@@ -81,8 +84,12 @@ class Learning:
         speed.links_slowdown = self.links.slowdown(trio.current_time())
         if (speed.devices, bool(speed.links_s)) != before:
             self.forget_pace()
-        if not speed.line:
-            speed.remedy = ""
+        if speed.line:
+            self._unconfirmed.clear()
+            return
+        speed.remedy = ""
+        if any(before):
+            self._serving.passes = PassLog(len(plan.stages))
 
     def forget_pace(self) -> None:
         """Measure the pace anew, because a speed has changed. A move must not be judged by a pace from before that."""
@@ -109,6 +116,8 @@ class Learning:
         Returns True at most once: if the first measurements are so far off that another placement may be better.
         """
         plan, passes, totals, now = self._ring.plan, self._serving.passes, self._serving.totals, trio.current_time()
+        while self._unconfirmed and now >= self._unconfirmed[0][0] + CONFIRM_S:
+            totals.measured_s, totals.measured = self._unconfirmed.popleft()
         is_due = now >= self._amended_s + AMEND_S and self._serving.last_token_s > self._amended_s
         if plan is None or not is_due or not (steps := passes.steps):
             return False
@@ -117,8 +126,8 @@ class Learning:
         self._ring.amend_plan(learnt)
         if self._ring.speed.line:
             return False  # these passes show a fault, and not what the model costs
-        totals.measured_s = now
-        totals.measured = MeasuredRing(replace(smallest(plan), why=(), pareto=(), alternatives=(), replicas=()), steps)
+        bare = replace(smallest(plan), why=(), pareto=(), alternatives=(), replicas=())
+        self._unconfirmed.append((now, MeasuredRing(bare, steps)))
         is_first, self._has_compared = not self._has_compared, True
         before, after = plan.predicted, learnt.predicted
         pairs = (before.compute_ms, after.compute_ms), (before.drafted_tokens_per_s, after.drafted_tokens_per_s)

@@ -33,7 +33,6 @@ Noticing
 3. New requests prefer a faster replica at once, because that costs nothing (`mesh.daemon.owner.requests.shares`).
 4. The ring is planned again once a change has lasted a minute, so a slow half minute moves nothing. After two moves
    within an hour the wait is two minutes, after three it is four, and so on, because moves have not helped for long.
-   The job's first measured steps need no wait, because they are an average already.
 
 Choosing
 --------
@@ -54,6 +53,7 @@ Checking
 8. A move is a *trial*, because predictions can be wrong. If the pace after it is worse than before by more than the
    margin and than further streams explain, the ring moves back. The former weights are still on disk then
    (`mesh.weights.eviction`). Without a pace before the move, or within ten minutes after it, the move stands.
+   It also stands if a device of the former plan has slowed since.
 9. A trial judges only what the job asks for. Under the objective cost, the pace is multiplied by the price. Under
    throughput, balanced and cost, a move stands unless there is a stream for each stage. Under first_token it stands.
 10. Devices that have lost a trial get no other for half an hour, and for twice as long after each further loss. They

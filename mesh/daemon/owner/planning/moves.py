@@ -27,6 +27,7 @@ from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.daemon.owner.planning.move_rules import STEADY_S, margin, pays, planned_streams, replan_in_s
 from mesh.daemon.owner.planning.planning import MoveTerms, RingPlanner
 from mesh.daemon.owner.planning.trials import Trials, devices_of
+from mesh.daemon.owner.requests.pass_log import MIN_S
 from mesh.daemon.owner.ring_state import RingState
 from mesh.daemon.owner.state.speed import move_in_words
 from mesh.errors import MeshError
@@ -102,14 +103,10 @@ class Moves:
             await trio.sleep(LOOK_S)
             assert ring.plan is not None, "a job that serves has a plan"
             self._planning.learning.watch(ring.plan, self._view.recent())
-            surprise = "its steps take other times than predicted" if self._planning.learning.update() else ""
-            surprise = "its drafts are rarely accepted" if self._planning.learning.drafts_fail() else surprise
+            self._follow_passes()
             plan = ring.plan
             if (former := self._way_back(plan)) is not None:
                 return former, _UNDO
-            if surprise:
-                self._changed_s = trio.current_time()
-                self._plan_in(0.0, Cause(surprise, REBALANCING))
             if (cause := self._cause(plan, requested)) is None:
                 drafted = await self._planning.with_fetched_draft(info)
                 if drafted is not None and (requested.rebalance or drafted.index == plan.index):
@@ -150,6 +147,19 @@ class Moves:
                 renewed = own.judged_as(following)
                 ring.amend_plan(self._planning.with_replicas(renewed))
 
+    def _follow_passes(self) -> None:
+        """Have the ring planned again if its passes differ much from the plan's predictions."""
+        learning = self._planning.learning
+        now = trio.current_time()
+        # The first measurement covers a part of the time that a change has to last.
+        wait_s = STEADY_S - MIN_S
+        if learning.update() and (self._pending is None or self._pending[1] > now + wait_s):
+            self._changed_s = now
+            self._plan_in(wait_s, Cause("its steps take other times than predicted", REBALANCING))
+        if learning.drafts_fail():
+            self._changed_s = now
+            self._plan_in(0.0, Cause("its drafts are rarely accepted", REBALANCING))
+
     def _plan_in(self, seconds: float, cause: Cause) -> None:
         """Have the ring planned again after so many seconds, if it may move."""
         if self._ring.wanted.rebalance:
@@ -175,6 +185,7 @@ class Moves:
     def _way_back(self, plan: Plan) -> Plan | None:
         """The plan before the last move, if that move has lost its trial and the ring can still go back."""
         ring, now = self._ring, trio.current_time()
+        self._trials.watch(self._view.recent())
         former = self._trials.way_back(plan, self._planning.learning.pace, now)
         if former is None or self._planning.sizing.is_outgrown(former):
             return None
@@ -220,7 +231,9 @@ class Moves:
         if cause.how == REBALANCING:
             self._changes.note_move(trio.current_time())
             is_on_trial = cause != _UNDO and self._lacks(following) == self._lacks(plan)
-            self._trials.begin(plan, self._planning.learning.pace if is_on_trial else None, following)
+            self._trials.begin(
+                plan, self._planning.learning.pace if is_on_trial else None, following, ring.speed.devices
+            )
             if was_slow or cause == _UNDO:  # a remedy that takes longer, or other devices, may still be better
                 self._plan_in(self._changes.wait_s(trio.current_time()), _STILL_SLOW)
         return True

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from mesh.daemon.owner.planning.move_rules import TRIAL_S, has_lost, is_slower, shunned_s
 from mesh.daemon.owner.requests.pace import WINDOWS, Pace
+from mesh.daemon.owner.state.speed import slow_devices
 from topology.plan import Plan, device_of
+from topology.snapshot import Snapshot
 
 
 class _Trial(NamedTuple):
     former: Plan
     former_pace: Pace
     following: Plan
+    former_slowdowns: Mapping[str, float]
 
 
 class _Defeat(NamedTuple):
@@ -32,10 +36,20 @@ class Trials:
         self._ends_s = math.inf
         self._defeats: dict[frozenset[str], _Defeat] = {}
 
-    def begin(self, former: Plan, pace: Pace | None, following: Plan) -> None:
-        """Record that the ring leaves the plan `former`, where it had this pace, for `following`."""
-        self._open = _Trial(former, pace, following) if pace and _layout(former) != _layout(following) else None
+    def begin(
+        self, former: Plan, pace: Pace | None, following: Plan, slowdowns: Mapping[str, float] | None = None
+    ) -> None:
+        """Record that the ring leaves `former`, where it had this pace and these slow devices, for `following`."""
+        has_moved = _layout(former) != _layout(following)
+        self._open = _Trial(former, pace, following, slowdowns or {}) if pace and has_moved else None
         self._ends_s = math.inf
+
+    def watch(self, snapshot: Snapshot) -> None:
+        """Let the last move stand if a device of the former plan has slowed since, so that its pace is out of date."""
+        if (trial := self._open) is not None:
+            slowdowns = slow_devices(trial.former, snapshot)
+            if any(slowdown > trial.former_slowdowns.get(key, 1.0) for key, slowdown in slowdowns.items()):
+                self._open = None
 
     def way_back(self, plan: Plan, pace: Pace | None, now: float) -> Plan | None:
         """The former plan, once, if the serving `plan` has lost its trial. Call it often."""
