@@ -35,6 +35,7 @@ from benchmarks.jobs.linked_sites import connect, namespaces
 from simulations.processes import MESH, Fleet, Place, SiteSpec, ending_on_signals, wait_converged
 from simulations.rehearsal.real.sites import own_environment
 from simulations.wide_area import Line, Sites, host
+from topology.cost.stage import WIRED_RTT_S
 
 ASKING, SUBMITTING = "a", "b"
 STOPPED_S, RUNNING_S = 0.016, 0.004
@@ -184,6 +185,15 @@ def _submit(fleet: Fleet, model: Path, strategy: str, constraints: Mapping[str, 
         return job.id
 
 
+def _await_short_links(fleet: Fleet) -> None:
+    """Peers that have just started seem too far apart for shards."""
+    deadline_s = time.monotonic() + PATIENCE_S
+    while any(link.rtt_s >= WIRED_RTT_S for link in wait_converged(fleet, SUBMITTING, PATIENCE_S).links):
+        if time.monotonic() > deadline_s:
+            raise SystemExit("this machine is too busy: the sites seem too far apart for shards")
+        time.sleep(1)
+
+
 def _serve_and_restart(fleet: Fleet, model: Path, case: Case) -> None:
     with mesh.connect(fleet.address(ASKING), token=fleet.token) as client:
         job = client.job(_submit(fleet, model, case.strategy, case.constraints))
@@ -202,6 +212,8 @@ def _measure(fleet: Fleet, case: Case, spaces: Sites | None, options: argparse.N
         job = client.job(_submit(fleet, options.model, case.strategy, case.constraints))
         described: Mapping[str, Any] = client.describe(job.id)
         row: dict[str, Any] = {"first_shares": _shares(described)}
+        if case.strategy != "auto" and len(described["plan"]["stages"][0]["shards"]) == 1:
+            raise SystemExit(f"the planner does not shard {options.model.name} here: take a larger model")
         slow_site = SUBMITTING if case.slows_link else described["plan"]["stages"][-1]["shards"][-1]["site"]
         if options.restart:
             fault.enter_context(_slowed(fleet, slow_site, spaces))
@@ -245,6 +257,8 @@ def run(case: Case, options: argparse.Namespace) -> dict[str, Any]:
         wait_converged(fleet, ASKING, PATIENCE_S)
         if options.restart:
             _serve_and_restart(fleet, options.model, case)
+        if case.strategy != "auto":
+            _await_short_links(fleet)
         return _measure(fleet, case, spaces, options)
 
 
