@@ -207,7 +207,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.json:
         print(json.dumps(rows, indent=2))
     else:
-        columns = list(max(rows, key=len))
+        columns = list({column: None for row in rows for column in row})
         cells = [[row.get(column, "") for column in columns] for row in rows]
         table(columns, [[f"{cell:.2f}" if isinstance(cell, float) else cell for cell in row] for row in cells])
     return 0

@@ -143,7 +143,7 @@ class GraphCut:
         """Wait for the last batch, and copy its outgoing states to float32 [rows, width]."""
         self._lib.call.llama_synchronize(self._context)
         if _fills_rows(self._outgoing, out):
-            target = ctypes.addressof(ctypes.c_char.from_buffer(out))  # far cheaper than `out.ctypes`
+            target = ctypes.addressof(ctypes.c_char.from_buffer(out.data))  # far cheaper than `out.ctypes`
             self._lib.call.ggml_backend_tensor_get(self._results[0], target, 0, out.nbytes)
             return
         first = 0
