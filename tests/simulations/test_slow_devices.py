@@ -34,6 +34,13 @@ def test_two_minutes_after_a_change_a_job_is_nearly_as_fast_as_an_informed_plann
 
 
 @pytest.mark.long
+def test_a_device_that_has_taken_over_layers_in_mid_answer_is_not_taken_for_slow():
+    scenario = planned(like_sites(slow("a", 3), stages=2, sites="ab", flops=2e11, streams=6))
+    seen = simulate(scenario, 24)
+    assert len({job.plan.index for job in seen.jobs}) == 2 and share_of_best(scenario, seen) >= MIN_SHARE
+
+
+@pytest.mark.long
 def test_a_job_that_may_not_move_breaks_that_invariant():
     scenario = planned(like_sites(slow("a", 5), rebalance=False))
     assert share_of_best(scenario, simulate(scenario)) == pytest.approx(0.2, abs=0.02)

@@ -92,6 +92,10 @@ class ExtendedStage:
         """
         self._known[seq_id] = _Known(positions, memoryview(sent))
 
+    def skips_layers(self, parts: Sequence[BatchSlice]) -> bool:
+        """Whether some rows of a batch would pass only the new layers."""
+        return any(part.position < self._known[part.seq_id].positions for part in parts if part.seq_id in self._known)
+
     @property
     def layers_computed(self) -> int:
         """Layers computed so far, summed over the chained backends."""

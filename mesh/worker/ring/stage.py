@@ -15,6 +15,7 @@ from mesh.errors import RequestError
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.worker import ProtocolError
 from mesh.worker.backends.contract import Backend, BatchOutput, head_of
+from mesh.worker.backends.extended_stage import ExtendedStage
 from mesh.worker.blame import fault_of_request
 from mesh.worker.measures.pace import StepLog
 from mesh.worker.ring.cache.caches import SequenceTable
@@ -229,6 +230,8 @@ class StageRunner:
         onward = self._links.next if self._a.rank0 and not self._a.last else None
         mirrored = any(each.stage == self._a.stage + 1 for each in self._links.followers)  # they need a copy
         on_device = onward is not None and onward.takes_device and not mirrored
+        # The time of a part of the layers would become the usual one, and make the device look slow afterwards.
+        is_partial = isinstance(self._backend, ExtendedStage) and self._backend.skips_layers(step.parts)
         self.caches.enter(step)
         began = self._clock()
         with self._links.overlapping(step.rows):
@@ -242,7 +245,8 @@ class StageRunner:
             )
         self.caches.computed(step)
         self.steps += 1
-        if not on_device or self._a.device == "cpu":  # an accelerator may still be computing what stays on it
+        # An accelerator may still be computing what stays on it.
+        if not is_partial and (not on_device or self._a.device == "cpu"):
             waited_s = 0.0 if self._group is None else self._group.spent_s
             self._step_log.add(step.parts, self._clock() - began - waited_s)
         return output
