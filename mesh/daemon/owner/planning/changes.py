@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from itertools import permutations, starmap
 from typing import Final, NamedTuple
 
 from mesh.daemon.owner.planning.move_rules import FACTOR, REMEMBERED_S, STEADY_S, steady_s
 from topology import Plan
 from topology.cost.stage import WIRED_RTT_S
+from topology.plan import device_of
 from topology.snapshot import Snapshot
 
 #: Shorter round trips count as equal: a busy daemon adds as much.
@@ -36,6 +38,8 @@ class Changes:
     def __init__(self) -> None:
         self._usual: dict[_Figure, float] = {}
         self._since: dict[str, float] = {}
+        #: The texts for the speeds of the devices and links that the ring uses.
+        self._own: set[str] = set()
         self._moves_s: list[float] = []
 
     def look(self, snapshot: Snapshot, plan: Plan, lost: Collection[str], now: float, standbys: int = 0) -> str:
@@ -44,6 +48,7 @@ class Changes:
         `lost` has the sites that plans must avoid for now, and the failed standbys (`site/device`). `standbys` is how
         many standbys the job requests.
         """
+        self._own = {f"{name} {text}" for name in _used(plan) for text in (_SLOWER, _FASTER)}
         missing = max(0, standbys - len(plan.standbys))
         figures = [*_figures(snapshot, plan, lost), (_Figure("a standby is missing", ""), missing, 0)]
         first, reasons, usual = not self._usual, [], {}
@@ -65,17 +70,25 @@ class Changes:
         return steady_s(sum(now - at < REMEMBERED_S for at in self._moves_s))
 
     def may_pass(self, now: float) -> bool:
-        """Whether a speed has only just changed. A plan that is made for any other reason would act on that too."""
-        young = (reason for reason, since in self._since.items() if now - since < _PASSING_S)
-        return any(reason.endswith((_SLOWER, _FASTER)) for reason in young)
+        """Whether a speed of the ring has only just changed. A plan for any other reason would act on that too."""
+        return any(reason in self._own and now - since < _PASSING_S for reason, since in self._since.items())
 
-    def has_slowed_at(self, now: float) -> bool:
-        """Whether the `look` at this time was the first to find something slower."""
-        return any(reason.endswith(_SLOWER) and since == now for reason, since in self._since.items())
+    def has_changed_at(self, now: float) -> bool:
+        """Whether the `look` at this time was the first to find a speed of the ring changed."""
+        return any(reason in self._own and since == now for reason, since in self._since.items())
 
     def note_move(self, now: float) -> None:
         """Record a migration, after which changes may have to last longer."""
         self._moves_s = [*(at for at in self._moves_s if now - at < REMEMBERED_S), now]
+
+
+def _path(source: str, target: str) -> str:
+    return f"the path from {source} to {target}"
+
+
+def _used(plan: Plan) -> list[str]:
+    """Name the devices of a ring, and the paths between its sites."""
+    return [*(device_of(shard.key) for shard in plan.shards), *starmap(_path, permutations(plan.sites, 2))]
 
 
 def _figures(snapshot: Snapshot, plan: Plan, lost: Collection[str]) -> Iterator[tuple[_Figure, float, float]]:
@@ -94,7 +107,7 @@ def _figures(snapshot: Snapshot, plan: Plan, lost: Collection[str]) -> Iterator[
     may_shard = plan.objective == "latency" and any(form.sharding for form in plan.model.formats)
     for link in snapshot.links:
         if link.source in used and link.target in usable and link.reachable:
-            path, rtt_s = f"the path from {link.source} to {link.target}", max(link.rtt_s, MIN_RTT_S)
+            path, rtt_s = _path(link.source, link.target), max(link.rtt_s, MIN_RTT_S)
             yield _Figure(f"{path} {_SLOWER}", f"{path} {_FASTER}"), rtt_s, rtt_s
             if may_shard and not plan.has_ggml_shards:  # a peer that has just started seemed far when the plan was made
                 yield _Figure("", f"{path} is short enough for shards"), link.rtt_s >= WIRED_RTT_S, True

@@ -263,7 +263,7 @@ class Moves:
         learning = self._planning.learning
         met = learning.links.change(now, self._changes.wait_s(now))
         change = requested.rebalance and (self._changes.look(snapshot, plan, lost, now, requested.standbys) or met)
-        if self._changes.has_slowed_at(now):
+        if self._changes.has_changed_at(now):
             learning.forget_pace()
         # The cached snapshot may be from before a site woke.
         if self._drained(snapshot) and (drained := self._drained(self._view.snapshot())):
