@@ -7,6 +7,7 @@ as slow from the start, and the planner knows that. It plans once for latency, a
 throughput, on no more sites than the job had or needs. The rate counts every token of every stream.
 
 Informed plans do not compress their frames, because a ring that is never idle does not begin to.
+Runs of equal plans can differ by a tenth, through lost packets or the streams' timing, so a near miss may be chance.
 """
 
 from __future__ import annotations

@@ -96,6 +96,7 @@ async def test_a_job_stays_if_the_better_site_cannot_load_its_model(tmp_path, au
         world.slowdowns["a"], world.peers["b"].prepare_error = 3.0, ModelError("its file is damaged")
         await trio.sleep(SOON_S)
         assert (job.state, job.plan.sites, job.recovery_log.losses) == ("ready", ("a",), 0)
+        assert "moving" not in slowness(job)
 
 
 @pytest.mark.parametrize("why", ["lost", "full"])

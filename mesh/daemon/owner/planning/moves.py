@@ -87,6 +87,7 @@ class Moves:
         self._pending: tuple[Cause, float] | None = None
         self._backoff = Backoff(AGAIN_S, RECONSIDER_S)
         self._losses_seen = 0
+        self._epoch_seen = 0
         #: When gossip or the ring's frames last showed a lasting change.
         self._changed_s = 0.0
         #: The last epoch that was planned again for the encoding of a link.
@@ -95,6 +96,9 @@ class Moves:
     async def wait(self, info: ModelInfo) -> tuple[Plan, Cause]:
         """Wait until the ring should migrate. Returns the next plan, and the cause of the migration."""
         ring, requested, logged = self._ring, self._ring.wanted, ""
+        if ring.counter != self._epoch_seen:
+            self._epoch_seen = ring.counter
+            ring.speed.remedy = ""  # any move is over
         if requested.rebalance and ring.recovery_log.losses > self._losses_seen:
             self._losses_seen = ring.recovery_log.losses
             self._changed_s = trio.current_time()
