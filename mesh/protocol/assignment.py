@@ -312,13 +312,13 @@ def cache_bytes(model: ModelSpec, a: Assignment) -> int:
 def _work(model: ModelSpec, stage: Stage, shard: Shard) -> ShardWork | None:
     """A shard's work; None for experts, recurrent layers and PyTorch's packed weights, which are not calibrated."""
     form = model.format(shard.held)
-    if model.active < 1 or model.state_bytes or (model.packed and form is None):
+    held = shard.held or model.dtype
+    if model.active < 1 or model.state_bytes or (form is None and (model.packed or held not in DTYPE_BYTES)):
         return None
     layers = model.file_layer(stage.end) - model.file_layer(stage.start)
     layer_weights = (stage.end - stage.start) * spanned_bytes(model, shard.spans(model)) / model.weight_bytes
     head_rows = shard.vocabulary[1] - shard.vocabulary[0] if stage.end == model.layers else 0
     weights = layer_weights + head_rows * model.hidden
-    held = shard.held or model.dtype
     if form is None:
         size_bytes = weights * DTYPE_BYTES[held]
     else:
