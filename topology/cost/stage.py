@@ -61,9 +61,9 @@ MAX_PREFILL_SLOWDOWN: Final = 1.05
 #: A link with a shorter round trip is a cable. Its jitter is that of the peers' event loops, which answer the probes
 #: and which an all-reduce does not pass.
 WIRED_RTT_S: Final = 1.5e-3
-#: The share of its computing time that a shard on a CPU loses to a later one at another site, such as one that its
-#: daemon interrupts. Where half a token of a 1.7B model took 107 ms, two equal shards took 130 ms on loopback, and
-#: waited 19 to 22 ms beyond the time of emulated links. Within a site, `mesh.devices.exchange` measures it.
+#: The share of its computing time that a shard on a CPU loses to a later one, such as one that its daemon interrupts.
+#: Where half a token of a 1.7B model took 107 ms, two equal shards took 130 ms on loopback, and waited 19 to 22 ms
+#: beyond the time of emulated links.
 LATE_SHARE: Final = 0.2
 
 
@@ -202,8 +202,12 @@ def _with_collectives(
 
 
 def _with_late_shards(cost: Fit) -> Fit:
-    """Add the wait for the later shard to the all-reduces of CPUs at several sites. No two CPUs keep the same pace."""
-    if len({node.site for node in cost.nodes}) == 1 or all(node.kind != "cpu" for node in cost.nodes):
+    """Add the wait for the later shard to the all-reduces of CPUs, no two of which keep the same pace.
+
+    For PyTorch within a site, the site's latency includes that wait (`mesh.devices.exchange`).
+    """
+    is_included = cost.sharding is None and len({node.site for node in cost.nodes}) == 1
+    if is_included or all(node.kind != "cpu" for node in cost.nodes):
         return cost
     return replace(
         cost,
