@@ -34,7 +34,7 @@ from topology.replan.keep import STAY, can_serve, kept, steadiest, unchanged
 from topology.replan.nearby import WORK, around
 from topology.replan.prefer import already_there, has_cached_parts
 from topology.replan.standby import place
-from topology.replan.streams import shifted, streamed_value
+from topology.replan.streams import shifted, streamed_value, substituted
 from topology.search import dtypes
 from topology.search.draft_stages import is_shaped_by_drafts, lengthened, shortened, unsharded
 from topology.search.drafted import arranged, quickest
@@ -565,6 +565,7 @@ def _remedies(request: PlanRequest, search: SiteSearch, previous: Plan, best: Ca
         wider = request.search(search.network, replace(constraints, objective="latency"), FRONT_WORK, like=search)
         rings += filter(None, [wider.run().best])
     present = unchanged(search, previous)[:1]
+    rings += [ring for own in present for ring in substituted(search.assembler, own, best) if search.meets(ring)]
     shifts = [shift for ring in (*rings, *present) for shift in shifted(search.assembler, ring) if search.meets(shift)]
     score = partial(streamed_value, model=search.model, objective=objective, streams=request.streams)
     return sorted([*rings, *shifts], key=score)

@@ -180,3 +180,10 @@ def test_a_job_takes_more_sites_if_the_only_one_that_holds_it_alone_is_slow():
     alone = partition(mesh(large, *others), MODEL)
     assert alone.sites == ("a",)
     assert partition(mesh(slowed(large, 5), *others, rate=1e9), MODEL, previous=alone, streams=1).sites == ("b", "c")
+
+
+def test_an_idle_device_takes_the_place_of_a_slow_middle_stage():
+    a, b, c, d = (site(name, (0, 80), gb=64) for name in "abcd")
+    before = partition(mesh(a, b, c), MODEL)
+    after = partition(mesh(a, slowed(b, 5), c, d), MODEL, previous=before, streams=3)
+    assert (before.ring, after.ring) == (("a", "b", "c"), ("a", "d", "c"))

@@ -47,3 +47,18 @@ def shifted(assembler: Assembler, ring: Candidate) -> Iterator[Candidate]:
     for counts in dict.fromkeys(tuple(split) for split in splits if split):
         if (candidate := assembler.priced(ring.fits, counts)) is not None:
             yield candidate
+
+
+def substituted(assembler: Assembler, present: Candidate, best: Candidate) -> Iterator[Candidate]:
+    """Yield the `present` ring with the new stages of `best` in the places of those that `best` leaves out.
+
+    The search orders a ring anew, which would give healthy devices other layers.
+    """
+    groups = [fit.nodes for fit in present.fits]
+    wanted = [fit.nodes for fit in best.fits]
+    new = [group for group in wanted if group not in groups]
+    if new and len(groups) == len(wanted):
+        replaced = [group if group in wanted else new.pop(0) for group in groups]
+        for counts in present.counts, None:
+            if (ring := assembler.ordered(replaced, "speed", counts=counts)) is not None:
+                yield ring
