@@ -19,6 +19,7 @@ from typing import Any
 from benchmarks.command import command
 from benchmarks.compute.decode import DEFAULT_MODEL, load, whole
 from mesh.cli.tables import table
+from mesh.worker.checks.rows import LoneShard
 from topology import Device, ModelSpec, Site, Snapshot, partition
 from topology.constraints import Constraints
 from topology.cost.computing import overhead_s
@@ -156,7 +157,7 @@ def _used_ms(path: str, dtype: str, thirds: int) -> float:
     a = whole(path, dtype, 1)
     cuts = {key: (0, getattr(a.shard, key)[1] * thirds // 3) for key in ("kv_heads", "columns", "vocabulary")}
     stage = StageModel.load(a.changed(**cuts))
-    group: Any = None if thirds == 3 else _Nobody()
+    group: Any = None if thirds == 3 else LoneShard(2)
     times = []
     with torch.inference_mode():
         tokens = list(range(3, 3 + PROMPT))
@@ -166,24 +167,6 @@ def _used_ms(path: str, dtype: str, thirds: int) -> float:
             stage.forward([BatchSlice(1, place, 1, num_logits=1)], tokens=[5], group=group, timeout_s=1.0)
             times.append(time.thread_time() - began)
     return 1e3 * sorted(times)[TOKENS // 4]
-
-
-class _Nobody:
-    """A stub for a tensor-parallel group of two, whose collectives do nothing and take no time."""
-
-    rank, size = 0, 2
-
-    def all_reduce_(self, tensor: Any, timeout_s: float | None) -> object:
-        return tensor
-
-    def broadcast_(self, tensor: Any, root: int, timeout_s: float | None) -> object:
-        return tensor
-
-    def gather(self, tensor: Any, root: int, timeout_s: float | None) -> list[Any]:
-        return [tensor]
-
-    def settle(self, timeout_s: float | None) -> None:
-        pass
 
 
 if __name__ == "__main__":

@@ -12,6 +12,7 @@ from mesh.protocol.assignment import Assignment
 from mesh.worker.backends.contract import Backend, BatchSlice, RowLayout, row_layout
 from mesh.worker.backends.whole_stage import BoundaryStates
 from mesh.worker.checks.windows import Window
+from transport.collectives.exchange import RowSum
 
 Load = Callable[[Assignment], Backend]
 #: Makes a stage's input: token ids [rows] for a first stage, else rows as they are sent, uint8 [rows, bytes].
@@ -36,7 +37,7 @@ class StageOutput(NamedTuple):
         return states.unpack(floats.data.cast("B"), len(floats))
 
 
-class _LoneShard:
+class LoneShard:
     """The collectives of a shard that computes without the others of its stage: each sum has only its own term."""
 
     rank = 0
@@ -48,6 +49,10 @@ class _LoneShard:
         """Do nothing."""
 
     broadcast_ = settle = all_reduce_
+
+    def row_sum(self, length: int) -> RowSum:
+        """Return an all-reduce whose total is the shard's own term."""
+        return lambda term, total, timeout_s: np.copyto(total, term)
 
     def gather(self, tensor: Any, *_: object) -> list[Any]:
         """Return the shard's own part."""
@@ -61,7 +66,7 @@ def step(stage: Backend, a: Assignment, parts: Sequence[BatchSlice], given: np.n
         [part._replace(num_logits=0 if part.pooled else part.num_tokens) for part in parts] if a.last else parts,
         tokens=rows.tolist() if a.first else None,
         states=None if a.first else rows.data.cast("B"),
-        group=_LoneShard(a.size) if a.size > 1 else None,
+        group=LoneShard(a.size) if a.size > 1 else None,
     )
     if a.last:
         found = np.concatenate(output.final_states) if parts[0].pooled else np.array(output.logits)
