@@ -22,7 +22,7 @@ from msgspec import Meta
 
 from mesh.common.address import join_address, split_address
 from mesh.common.codec import decode_json, encode_json
-from mesh.common.peer_lock import LOCK_FILE
+from mesh.common.peer_lock import LOCK_FILE, lock_holder
 
 #: The file in the data directory with an access token for the running peer.
 LOCAL_TOKEN = "identity/local.token"
@@ -90,6 +90,29 @@ def running(ending: str = READY) -> Iterator[RunningPeer]:
 
     With `ending=STARTING`, yield the peers that are still starting instead.
     """
+    for written, _, peer in _registrations(ending):
+        if not _lives(peer.pid) or (peer.host != socket.gethostname() and not _has_lock(peer)):
+            continue
+        # A killed peer leaves its file, and another process may get its id. A peer that starts has no lock yet.
+        if ending == STARTING:
+            is_current = 0 <= time.time() - written < START_S
+        else:
+            is_current = lock_holder(Path(peer.data_dir)) == peer.pid
+        if is_current:
+            yield peer
+
+
+def prune_registrations() -> None:
+    """Delete the files of this machine's killed peers whose data directory is gone, as after a drill."""
+    for _, path, peer in (*_registrations(READY), *_registrations(STARTING)):
+        if peer.host == socket.gethostname() and not _lives(peer.pid):
+            with suppress(OSError):
+                if not Path(peer.data_dir).exists():
+                    path.unlink()
+
+
+def _registrations(ending: str) -> Iterator[tuple[float, Path, RunningPeer]]:
+    """Yield the modification time, path and content of this account's registration files, newest first."""
     files: list[tuple[float, Path]] = []
     for folder in folders():
         with suppress(OSError):
@@ -98,11 +121,8 @@ def running(ending: str = READY) -> Iterator[RunningPeer]:
                     if _is_ours(status := path.stat()):
                         files.append((status.st_mtime, path))
     for written, path in sorted(files, reverse=True):
-        if ending == STARTING and not 0 <= time.time() - written < START_S:
-            continue
-        found = _read(path)
-        if found is not None and _lives(found.pid) and (found.host == socket.gethostname() or _has_lock(found)):
-            yield found
+        if (peer := _read(path)) is not None:
+            yield written, path, peer
 
 
 def wait_for_starts() -> None:
@@ -184,7 +204,7 @@ def _has_lock(peer: RunningPeer) -> bool:
 
 
 def _lives(pid: int) -> bool:
-    """Whether a process with this id exists. A reused id is harmless: nobody accepts a stale token."""
+    """Whether a process with this id exists."""
     try:
         os.kill(pid, 0)
     except ProcessLookupError:

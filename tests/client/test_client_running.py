@@ -6,6 +6,9 @@ import subprocess
 
 import pytest
 
+from mesh.app.datadir import DataDir
+from mesh.common.peer_lock import lock_holder
+from mesh.daemon.trust import announce
 from mesh.errors import ConfigError
 from mesh.rpc import running
 from mesh.rpc.address import resolve
@@ -17,6 +20,9 @@ def _leave(tmp_path, monkeypatch):
     """Leave word of a peer that runs, as `mesh.daemon.trust.cluster` does."""
     monkeypatch.setattr(running, "folders", lambda: (tmp_path / "run", tmp_path / "data"))
 
+    holders = {}
+    monkeypatch.setattr(running, "lock_holder", lambda data_dir: holders[str(data_dir)])
+
     def leave(listen, advertise="", *, folder="run", mode=0o600, pid=None, host=None, site="ams", data_dir="/srv/ams"):
         peer = RunningPeer(
             site, data_dir, listen, advertise or listen, pid or os.getpid(), host or socket.gethostname()
@@ -25,6 +31,7 @@ def _leave(tmp_path, monkeypatch):
         path = tmp_path / folder / peer.file_name(READY)
         path.write_bytes(peer.to_json())
         path.chmod(mode)
+        holders[data_dir] = peer.pid
         return peer
 
     return leave
@@ -134,3 +141,28 @@ def test_a_peer_is_found_after_its_machine_was_renamed(leave, tmp_path):
     with (tmp_path / "peer.lock").open("w"):
         assert list(running.running()) == [peer]
     assert not list(running.running())
+
+
+def test_a_process_that_got_the_id_of_a_killed_peer_is_no_second_peer(leave, tmp_path, monkeypatch):
+    monkeypatch.setattr(running, "lock_holder", lock_holder)
+    monkeypatch.delenv("MESH_PEER", raising=False)
+    with DataDir(tmp_path / "killed"):
+        leave("127.0.0.1:9001", data_dir=str(tmp_path / "killed"))
+    with DataDir(tmp_path / "live"):
+        leave("127.0.0.1:9000", data_dir=str(tmp_path / "live"))
+        assert resolve(None) == "127.0.0.1:9000"
+
+
+def test_a_new_peer_deletes_only_the_files_of_killed_peers_whose_data_is_gone(leave, tmp_path, monkeypatch):
+    monkeypatch.setattr(announce, "folders", running.folders)
+    with subprocess.Popen(["true"]) as ended:
+        pass
+    leave("127.0.0.1:9000", pid=ended.pid, data_dir="/srv/drill")
+    kept = [
+        leave("127.0.0.1:9001", pid=ended.pid, data_dir=str(tmp_path)),
+        leave("127.0.0.1:9002", pid=ended.pid, host="another-machine", data_dir="/srv/shared-home"),
+        leave("127.0.0.1:9003"),
+    ]
+    with announce.announced("new", tmp_path / "new", "127.0.0.1:7700", "127.0.0.1:7700"):
+        pass
+    assert {path.name for path in (tmp_path / "run").iterdir()} == {peer.file_name(READY) for peer in kept}

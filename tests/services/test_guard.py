@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from mesh.app.datadir import DataDir
 from mesh.daemon.trust.announce import announced
 from mesh.daemon.trust.cluster import Cluster
 from mesh.daemon.trust.guard import OF_TASK, SERVES, CallerKind, Guard, check, user_of
@@ -260,7 +261,7 @@ def test_the_local_token_opens_this_peer_and_lies_where_only_its_owner_reads(wor
     monkeypatch.delenv("MESH_TOKEN", raising=False)
     ams.leave_token()
     path = ams.identity.folder / "local.token"
-    with announced("ams", path.parents[1], address, address):
+    with DataDir(path.parents[1]), announced("ams", path.parents[1], address, address):
         (word,) = (tmp_path / "data" / "isthmus" / "running").iterdir()  # the runtime folder goes with the last log-out
         assert path.stat().st_mode & 0o777 == word.stat().st_mode & 0o777 == 0o600
         assert ask(address, for_user(str(path), address)).json == "{}"

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from mesh.errors import ConfigError
 from mesh.identity.keys import private_folder, write_private
-from mesh.rpc.running import READY, RunningPeer, folders
+from mesh.rpc.running import READY, RunningPeer, folders, prune_registrations
 
 logger = logging.getLogger(__name__)
 
@@ -24,6 +24,7 @@ def announced(site: str, data_dir: Path, listen: str, advertise: str, ending: st
     """
     peer = RunningPeer(site, str(data_dir), listen, advertise, os.getpid(), socket.gethostname())
     written = _write(peer, ending)
+    prune_registrations()
     if written is None and ending == READY:
         logger.warning("commands need --peer %s: there is no folder to announce this peer in", listen)
     try:
