@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import os
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from mesh.cli.frame import Debug, Peer, note, printable
-from mesh.common.peer_lock import lock_holder
 from mesh.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -48,8 +46,7 @@ def own_peers() -> list[RunningPeer]:
     from mesh.rpc.running import running, wait_for_starts
 
     wait_for_starts()
-    # A killed peer's PID may have been reused, so only the lock proves that a peer is running.
-    return [each for each in running() if lock_holder(Path(each.data_dir)) == each.pid]
+    return list(running())
 
 
 def chosen_peer(peers: list[RunningPeer], site: str, address: str | None, advice: str = "name one") -> RunningPeer:
