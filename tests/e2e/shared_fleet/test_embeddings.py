@@ -2,6 +2,8 @@
 
 import json
 import os
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import httpx
@@ -195,6 +197,14 @@ def test_a_cross_encoder_ranks_documents(fleet, tmp_path):
     assert np.array([each["relevance_score"] for each in results]) == close(expected[best])
 
 
+def downloaded(name):
+    """The name of a hub model, once it is in the cache. Under `make`, the shared peers may not ask the hub."""
+    wanted = ["*.json", "*.txt", "model.safetensors"]
+    program = f"import huggingface_hub as hub; hub.snapshot_download({name!r}, allow_patterns={wanted})"
+    subprocess.run([sys.executable, "-c", program], env=os.environ | {"HF_HUB_OFFLINE": "0"}, check=True, timeout=600)
+    return name
+
+
 @pytest.mark.long
 @pytest.mark.skipif("ISTHMUS_TEST_HUB" not in os.environ, reason="downloads two models; set ISTHMUS_TEST_HUB=1")
 def test_two_models_of_the_hub_give_the_numbers_of_sentence_transformers(fleet):
@@ -206,9 +216,9 @@ def test_two_models_of_the_hub_give_the_numbers_of_sentence_transformers(fleet):
         [0.01844, -0.00613, -0.00612],
     ]
     scores = [-10.92237, 1.49125, -10.13949, -10.74685]
-    job = fleet.client.submit("sentence-transformers/all-MiniLM-L6-v2").wait()
+    job = fleet.client.submit(downloaded("sentence-transformers/all-MiniLM-L6-v2")).wait()
     assert np.array(job.embed(TEXTS))[:, :3] == close(embeddings)
     job.cancel()
-    job = fleet.client.submit("cross-encoder/ms-marco-MiniLM-L6-v2").wait()
+    job = fleet.client.submit(downloaded("cross-encoder/ms-marco-MiniLM-L6-v2")).wait()
     assert np.array(job.rerank("Where does the road lead?", TEXTS)) == close(scores)
     job.cancel()
