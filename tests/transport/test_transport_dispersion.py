@@ -83,3 +83,11 @@ def test_any_arrivals_give_a_rate_or_nothing(steps, rtt_s):
     size, seconds = found.rate()
     assert 0 <= size <= total * 3 and 0 <= seconds <= now * 3
     assert bool(size) <= bool(seconds)
+
+
+def test_one_late_count_on_a_slow_line_is_no_train():
+    burst = Dispersion(0.03)
+    for packet in range(1, 100):
+        burst.add(packet * 0.024 + (0.017 if packet == 50 else 0), packet * 1448)
+    size, seconds = burst.rate()
+    assert size / seconds == pytest.approx(1448 / 0.024)

@@ -21,6 +21,8 @@ MIN_ROUND_S: Final = 0.04
 SILENCE: Final = 0.25
 #: A train must last at least this long to be timed.
 MIN_RUN_S: Final = 0.005
+#: It must also have three packets. On a slow line, one packet that is counted late would form a train with the next.
+MIN_RUN_BYTES: Final = 4096
 #: `LAST` rates in a row agree if the max is at most `AGREE` times the min. While a TCP window still grows, each rate is
 #: twice the one before. If they never agree, the median of the last few is used.
 LAST, AGREE = 3, 1.25
@@ -100,7 +102,7 @@ def _of_round(samples: list[tuple[float, int]], silence_s: float) -> tuple[int, 
 
     def run(start: int, end: int) -> tuple[int, float]:
         size, seconds = longest[end][1] - longest[start][1], longest[end][0] - longest[start][0]
-        return (size, seconds) if size >= half and seconds >= MIN_RUN_S else (0, 0.0)
+        return (size, seconds) if size >= max(half, MIN_RUN_BYTES) and seconds >= MIN_RUN_S else (0, 0.0)
 
     best = (0, 0.0)
     start = 0
