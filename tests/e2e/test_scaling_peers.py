@@ -2,6 +2,7 @@
 
 import itertools
 import shutil
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -11,6 +12,7 @@ import pytest
 
 import mesh
 from mesh.client.admin import Admin
+from mesh.daemon.jobs.memory import MIN_IDLE_S
 from mesh.wire.v1.identity_pb2 import Quota
 from simulations.processes import Fleet, SiteSpec, wait_converged
 from tests.support import vulkan
@@ -92,9 +94,6 @@ def test_a_queue_of_a_guest_evicts_no_idle_model_and_that_of_a_member_does(tmp_p
         job, prompts = client.job(one.id), [f"{next(numbers):04}" * 200 for _ in range(12)]
         return list(pool.map(partial(job.generate, max_tokens=1), prompts))
 
-    def refusals():
-        return fleet.log("kim").count("no place for a replica")
-
     for name, context in (("one", 4096), ("two", 8192)):
         tiny_files.decoder(tmp_path / f"{name}.gguf", changes={"context_length": context})
     sites, numbers = (
@@ -111,6 +110,8 @@ def test_a_queue_of_a_guest_evicts_no_idle_model_and_that_of_a_member_does(tmp_p
                 complete(fleet, "kim", name, "hi")
             one, two = kim.job("one"), kim.job("two")
             one.grant("sam")
-            until(lambda: crowd(sam) and refusals() >= 4)  # with their growing pauses, they outlast the idle time
-            assert two.refresh().state == "ready"
+            long_idle_at = time.monotonic() + 4 * MIN_IDLE_S
+            until(lambda: crowd(sam) and time.monotonic() > long_idle_at)
+            assert two.refresh().state == "ready" and not one.refresh().plan.replicas
+            assert "no place for a replica" not in fleet.log("kim")  # none was even tried
             until(lambda: crowd(kim) and two.refresh().state == "cancelled")
