@@ -12,6 +12,7 @@ import statistics
 import struct
 import sys
 import time
+from bisect import bisect_left
 from typing import Any
 
 from simulations.wide_area import FAR_HOST, enter
@@ -101,9 +102,12 @@ def _count(channel: Channel, last_s: float) -> dict[str, Any]:
 
 
 def _rate(arrived: list[tuple[float, int]], last_s: float) -> float:
-    """Bytes a second over the last seconds, from one arrival to another."""
-    end = arrived[-1][0]
-    chosen = [(at, count) for at, count in arrived if at >= end - last_s]
+    """Bytes a second over at least the last `last_s`, from one arrival to another.
+
+    Messages that waited for an earlier one arrive together, so the time includes the silence before them.
+    """
+    start = bisect_left(arrived, (arrived[-1][0] - last_s, 0))
+    chosen = arrived[max(0, start - 1) :]
     span = chosen[-1][0] - chosen[0][0]
     return sum(count for _, count in chosen[1:]) / span if span > 0 else 0.0
 
