@@ -10,6 +10,7 @@ from tests.support.simulations.planted import BUGS, SEEDS
 
 
 @pytest.mark.parametrize("bug", BUGS.values(), ids=BUGS.keys())
+@pytest.mark.in_ci(rows=4)
 def test_a_planted_fault_is_found(bug):
     if bug.surely is not None:  # few drawn seeds find it, and which they are changes with the code
         bug = replace(bug, changes=bug.surely)

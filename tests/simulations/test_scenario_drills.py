@@ -73,6 +73,7 @@ def command(*words):
 @pytest.mark.parametrize(
     "fault", [{"lose": "north"}, {"kill": "fast"}, {"freeze": "fast"}, {"cut": "fast"}, {"lose": "fast/gpu0"}], ids=str
 )
+@pytest.mark.in_ci(rows=1)
 def test_a_loss_pauses_answers_for_the_transfer_and_the_load(fault):
     report = drilled(document(fault))
     (outcome,) = report.faults
@@ -85,6 +86,7 @@ def test_a_loss_pauses_answers_for_the_transfer_and_the_load(fault):
 
 
 @pytest.mark.parametrize("action", ["drain", "stop"])
+@pytest.mark.in_ci(rows=1)
 def test_a_site_that_gives_notice_serves_until_its_replacement_has_loaded(action):
     report = drilled(document({action: "fast"}))
     assert served_at(report) == [("fast",), ("spare",)]
@@ -218,6 +220,7 @@ def test_a_trusted_job_does_not_recover_at_an_untrusted_site():
 
 
 @pytest.mark.parametrize(("limit", "key"), [("9 s", "spare_weights"), ("4 s", "standbys")])
+@pytest.mark.in_ci(rows=1)
 def test_a_failed_expectation_passes_with_its_first_remedy(limit, key):
     given = document({"lose": "north", "at": "10 s"}, expect={"longest_pause": limit})
     before = drilled(given)

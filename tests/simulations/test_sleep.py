@@ -150,6 +150,7 @@ def test_after_a_restart_of_the_waker_a_site_that_never_met_the_sleepers_wakes_t
 
 
 @pytest.mark.parametrize(("how", "why"), [(REFUSED, "start command ended with code 1"), (HUNG, "did not come within")])
+@pytest.mark.in_ci(rows=1)
 def test_a_site_that_does_not_come_is_stopped_passed_over_and_tried_again_later(how, why):
     with sleeping(machines={"cheap": SleepingMachine(1.0, IDLE_S, 5.0), "cloud": CLOUD}) as mesh:
         mesh.switches.failing["cheap"] = how
@@ -302,6 +303,7 @@ def test_a_site_whose_sleep_command_fails_comes_back_and_says_so():
     [(FAILED, False, 0.06), (FAILED, True, 0.11), (CommandResult(), False, 0.18)],
     ids=["idle", "in use until the budget is spent", "the command does nothing"],
 )
+@pytest.mark.in_ci(rows=1)
 def test_a_woken_machine_that_cannot_stop_itself_is_charged_and_stopped_by_its_waker(result, is_in_use, most):
     with sleeping(budget=0.1 if is_in_use else 1.0, machines={"cloud": CLOUD}) as mesh:
         mesh.submit()
