@@ -6,8 +6,8 @@ Terms:
 - The *space* is what the disk would have free without the cache.
 - The *margin* is 5 % of the space, but at least 2 GiB and at most 20 GiB.
 - A layer is *needed* if a worker has loaded it, or a load is fetching it.
-- A *spare copy* is a layer that was fetched in case another site is lost. An *obsolete* layer is neither needed nor a
-  spare copy. A *last copy* is a layer that no other site has.
+- A *spare copy* is a layer that was fetched in case another site is lost. A *last copy* is a layer that no other site
+  has. An *obsolete* layer is not needed, and is neither a spare copy nor a last copy.
 
 Rules:
 

@@ -11,6 +11,8 @@ Terms:
   other exceeds 1.6 times it, plus 1 s. Transfers need the wider margin, because measurements of one line vary.
 - After a site is lost, the *survivors* are the ring's other workers, and the *replacement* is the new plan.
 - A *fallback plan* is a replacement that is chosen before the loss. Its weights on disk are *spare copies*.
+- A *member* is any user but a guest. A *gated* model is one that Hugging Face gives only to users who have accepted its
+  terms. Weights are *withheld* if they match their site's setting `withhold`.
 
 Rules:
 
@@ -26,8 +28,8 @@ Rules:
    - When the site returns, the job goes back to its former plan, unless the replacement is known to serve sooner. If
      the former plan has its weights on disk, the two waits are compared as they are. If it needs a transfer too, the
      replacement's remaining wait must be much shorter: two measurements of one line can differ by a third, so a
-     smaller lead may be noise. Against a replacement that needs 100 s more, a load of 120 s therefore loses, whereas a
-     wait of 150 s with a transfer counts as a tie, and the job goes back.
+     smaller lead may be noise. Suppose that the replacement needs 100 s more. The job does not go back to a former plan
+     that loads for 120 s from disk. It does go back to a former plan that needs 150 s with a transfer.
    - The job never goes back from a replacement that will serve within 1 s.
    - The job wakes the former plan's sleeping sites if that plan's wait, with the waking, is clearly shorter.
    - The job gives up the replacement for a third plan if that plan's wait is much shorter, and it drops no more of the

@@ -44,8 +44,9 @@ Choosing
 6. The gain must exceed a *margin* of twice the noise, because a smaller gain could not be measured. The margin is at
    least 10 %, which is the error of predictions, and at most 50 %. It is 25 % for a ring that has never had a pace.
 7. Beyond the margin, the gain must make up for the pause within ten minutes, which is how long a device stays slow on
-   average. An older change is expected to last as long again, so a ring that has stayed is planned again and again.
-   A transfer is no pause, because the ring serves meanwhile (`topology.weights.rules`).
+   average. So the pause's share of ten minutes is added to the margin. A change that is older than ten minutes is
+   expected to last as long again, so a ring that has stayed is planned again and again. A transfer is no pause, because
+   the ring serves meanwhile (`topology.weights.rules`).
 
 Checking
 --------
@@ -54,8 +55,9 @@ Checking
    margin and than further streams explain, the ring moves back. The former weights are still on disk then
    (`mesh.weights.eviction`). Without a pace before the move, or within ten minutes after it, the move stands.
    It also stands if a device of the former plan has slowed since.
-9. A trial judges only what the job asks for. Under the objective cost, the pace is multiplied by the price. Under
-   throughput, balanced and cost, a move stands unless there is a stream for each stage. Under first_token it stands.
+9. A trial judges only what the job asks for. Under the objective latency, that is the pace. Under cost, it is the pace
+   multiplied by the price. Under throughput, balanced and cost, a move stands unless there is a stream for each stage.
+   Under first_token, a move always stands.
 10. Devices that have lost a trial get no other for half an hour, and for twice as long after each further loss. They
     get one sooner if the ring becomes slower than it was on them.
 
