@@ -1,5 +1,6 @@
 """A worker reports the time of every step, summed by shape."""
 
+from mesh.protocol.images import PromptImage
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.measures.pace import StepLog
 
@@ -11,3 +12,11 @@ def test_like_steps_are_summed_and_each_is_reported_once():
     sums = [(timed.shape.sequences, timed.shape.rows, timed.steps, timed.seconds) for timed in log.take()]
     assert sums == [(1, 1, 2, 1.0), (1, 1, 1, 0.5), (2, 2, 1, 0.5), (1, 2, 1, 0.5)]
     assert log.take() == ()
+
+
+def test_the_rows_of_an_image_are_not_timed_but_the_answer_to_it_is():
+    log = StepLog()
+    images = (PromptImage(5, 200),)
+    log.add([BatchSlice(0, 0, 300, images=images)], 1.5)
+    log.add([BatchSlice(0, 300, 1, images=images)], 0.02)
+    assert [timed.seconds for timed in log.take()] == [0.02]

@@ -10,6 +10,7 @@ import pytest
 from mesh.protocol.worker import FailureEvent
 from mesh.version import PROTOCOL
 from mesh.worker.backends.contract import BatchSlice
+from mesh.worker.measures.pace import StepLog
 from mesh.worker.ring.cache import rewinding
 from mesh.worker.ring.cache.rewinding import RewindingStage
 from mesh.worker.ring.cache.snapshots import INTERVAL, MAX_JOINED_ROWS, PROMPT_TAIL
@@ -220,3 +221,12 @@ def test_any_order_of_steps_forks_and_drops_gives_the_states_of_one_run(monkeypa
         assert fakes[0].held == fakes[1].held == texts
     for stage in stages:
         stage.close()
+
+
+def test_only_the_steps_that_replay_nothing_are_timed(drafting, monkeypatch):
+    cast, timed = connected([1]), []
+    computed = cast.seats[0].model.chunks
+    monkeypatch.setattr(StepLog, "add", lambda log, parts, seconds: timed.append((parts[0].num_tokens, computed[-1])))
+    answer(cast, text(100), 300)
+    assert all(sent == passed for sent, passed in timed)
+    assert len(computed) / 4 < len(timed) < len(computed)

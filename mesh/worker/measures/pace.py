@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final, Protocol
 
+from mesh.protocol.images import Images
 from mesh.protocol.work import StepShape, TimedSteps
 
 #: Sizes within the factor `SIMILAR` count as one shape. Contexts below `MIN_POSITIONS` cost next to nothing.
@@ -25,6 +26,8 @@ class _Part(Protocol):
     def num_tokens(self) -> int: ...
     @property
     def num_logits(self) -> int: ...
+    @property
+    def images(self) -> Images: ...
 
 
 class StepLog:
@@ -38,11 +41,15 @@ class StepLog:
         self._steps.append((parts, seconds))
 
     def take(self) -> tuple[TimedSteps, ...]:
-        """Remove the steps, and return their sums by shape."""
+        """Remove the steps, and return their sums by shape.
+
+        Steps with rows of an image are left out: they may have run a vision encoder, which their shape does not show.
+        """
         times_s: defaultdict[StepShape, list[float]] = defaultdict(list)
         for _ in range(len(self._steps)):
             parts, seconds = self._steps.popleft()
-            times_s[_shape(parts)].append(seconds)
+            if not any(image.overlaps(part.position, part.num_tokens) for part in parts for image in part.images):
+                times_s[_shape(parts)].append(seconds)
         return tuple(TimedSteps(shape, len(times), sum(times)) for shape, times in times_s.items())
 
 

@@ -19,6 +19,7 @@ from mesh.worker.backends.extended_stage import ExtendedStage
 from mesh.worker.blame import fault_of_request
 from mesh.worker.measures.pace import StepLog
 from mesh.worker.ring.cache.caches import SequenceTable
+from mesh.worker.ring.cache.rewinding import has_replayed
 from mesh.worker.ring.cache.shard_disk import ShardDisk
 from mesh.worker.ring.disk.messages import DiskMessage, Save, encode
 from mesh.worker.ring.frames import EndFrame, FailureFrame, Fork, FrameKind, StepFrame
@@ -230,7 +231,8 @@ class StageRunner:
         onward = self._links.next if self._a.rank0 and not self._a.last else None
         mirrored = any(each.stage == self._a.stage + 1 for each in self._links.followers)  # they need a copy
         on_device = onward is not None and onward.takes_device and not mirrored
-        # The time of a part of the layers would become the usual one, and make the device look slow afterwards.
+        # A step that skips layers or replays rows does other work than its shape says. Its time would make a healthy
+        # device look slow, at once or in later steps.
         is_partial = isinstance(self._backend, ExtendedStage) and self._backend.skips_layers(step.parts)
         self.caches.enter(step)
         began = self._clock()
@@ -245,8 +247,8 @@ class StageRunner:
             )
         self.caches.computed(step)
         self.steps += 1
-        # An accelerator may still be computing what stays on it.
-        if not is_partial and (not on_device or self._a.device == "cpu"):
+        has_finished = not on_device or self._a.device == "cpu"  # an accelerator may still compute what stays on it
+        if has_finished and not is_partial and not has_replayed(self._backend):
             waited_s = 0.0 if self._group is None else self._group.spent_s
             self._step_log.add(step.parts, self._clock() - began - waited_s)
         return output

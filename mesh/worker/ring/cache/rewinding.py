@@ -63,6 +63,13 @@ def snapshots_of(backend: Backend) -> SnapshotPlanner | None:
     return first.planner if isinstance(first, RewindingStage) else None
 
 
+def has_replayed(backend: Backend) -> bool:
+    """Whether a backend's last step also computed earlier rows again."""
+    if isinstance(backend, ExtendedStage):
+        return any(map(has_replayed, backend.parts))
+    return isinstance(backend, RewindingStage) and backend.has_replayed
+
+
 def survives_epoch(backend: Backend, a: Assignment) -> bool:
     """Whether requests may resume from what this shard cached in an earlier epoch.
 
@@ -84,6 +91,8 @@ class RewindingStage:
         self.quantisation_error = recurrent.quantisation_error
         self.hidden, self.vocab = recurrent.hidden, recurrent.vocab
         self.head = head_of(recurrent)
+        #: Whether the last step replayed any rows.
+        self.has_replayed = False
         self._inner = recurrent
         self._a = a
         #: Empty on ranks other than 0, which get their inputs by broadcast.
@@ -123,6 +132,7 @@ class RewindingStage:
         parts = [self._with_files(part) if part.images else part for part in parts]
         before, extended = self._plan(parts)
         joins = extended != list(parts)
+        self.has_replayed = joins or any(isinstance(each, ReplayPass) for each in before)
         for each in before:
             if isinstance(each, SnapshotUpdate):
                 self._inner.keep_snapshots(*each)
