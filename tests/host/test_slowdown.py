@@ -107,6 +107,15 @@ def test_noise_of_a_fifth_and_single_pauses_are_no_slowdown():
     assert {after(speed, LONE, seconds, reports=1) for seconds in times_s} == {1}
 
 
+def test_shapes_that_never_return_leave_room_for_new_ones():
+    speed = DeviceSpeed()
+    after(speed, LONE, 1)
+    for rows in range(2, 3000):
+        after(speed, StepShape(1, rows, 0, 256), 1, reports=1)
+    assert speed.usual_times == {"model": [(LONE, 1)]}
+    assert [after(speed, LONG, 2), after(speed, LONG, 10)] == [1, 5]
+
+
 def cpu(threads=1, **changes):
     device = Device("cpu0", "cpu", "intel", 2**30, 2**30, {}, 1e9, decoding={"ggml q4_k": FIGURES})
     return LocalDevice(replace(device, **changes), "cpu", threads)
@@ -167,6 +176,34 @@ def test_a_brief_and_mild_slowdown_ends_without_a_test():
     activity = Activity([cpu()])
     assert [served(activity, 1), served(activity, 1.7)] == [1, 1.7]
     assert not activity.to_test(REST_S) and published(activity, REST_S) == 1
+
+
+@pytest.mark.parametrize(("between", "slowdown"), [([], 1.7), ([1], 1)])
+def test_slow_answers_are_one_slowdown_unless_a_healthy_answer_lies_between_them(between, slowdown):
+    activity = Activity([cpu()])
+    assert [served(activity, 1), served(activity, 1.7), published(activity, REST_S)] == [1, 1.7, 1]
+    for seconds in between:
+        served(activity, seconds, now=30)
+    assert served(activity, 1.7, now=60) == 1.7
+    assert published(activity, 60 + REST_S) == slowdown
+    assert bool(activity.to_test(60 + REST_S)) == (slowdown > 1)
+
+
+@pytest.mark.parametrize(("ratio", "slowdown"), [(15.0, 5), (3.0, 1)])
+def test_an_uncalibrated_device_without_forecasts_fails_a_test_that_no_estimate_explains(ratio, slowdown):
+    activity = Activity([cpu(preliminary=True)])
+    assert [served(activity, 1, LONG), served(activity, 5, LONG)] == [1, 5]
+    activity.note_test("cpu0", ratio, 1000)
+    assert published(activity, 1000) == slowdown
+
+
+@pytest.mark.parametrize(("device", "slowdown"), [(cpu(), 5), (cpu(threads=2), 1), (cpu(name="cpu1"), 1)])
+def test_a_slow_device_stays_slow_when_its_site_gains_a_device(device, slowdown):
+    load = SiteLoad("a", [cpu()], lambda: None)
+    assert [served(load.activity, 1), served(load.activity, 5)] == [1, 5]
+    load.use([device, cpu(name="cpu2")])
+    assert published(load.activity, 1000) == slowdown
+    assert load.activity.to_test(1000) == (["cpu0"] if slowdown > 1 else [])
 
 
 @pytest.mark.parametrize(("restarted", "slowdown"), [(cpu(), 1.6), (cpu(threads=2), 1), (cpu(memory_bandwidth=2e9), 1)])

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from mesh.daemon.host.hosted import HostedJob
 from mesh.daemon.host.probation import MILD, REMEMBERED_S, Probation
 from mesh.daemon.host.slowdown import CLEAR, DeviceSpeed, UsualTimes, part_of
-from mesh.daemon.host.step_forecast import forecast
+from mesh.daemon.host.step_forecast import ESTIMATE_DOUBT, forecast
 from mesh.devices.device import LocalDevice
 from mesh.protocol.work import TimedSteps
 from topology.plan import device_of
@@ -33,6 +33,11 @@ class KeptTimes(NamedTuple):
     calibrated_bandwidth: float
     usual_times: UsualTimes
 
+    def hold_for(self, local: LocalDevice) -> bool:
+        """Whether `local` is still the device on which these times were measured."""
+        is_same = (self.processor, self.threads) == (local.model, local.threads)
+        return is_same and self.calibrated_bandwidth in (0.0, _calibrated_bandwidth(local))
+
 
 class Activity:
     """Aggregates the step reports of all workers on the site's `devices`."""
@@ -43,6 +48,8 @@ class Activity:
         #: The probation of each slow device, and each device's last one that a test has ended.
         self._probations: dict[str, Probation] = {}
         self._served: dict[str, Probation] = {}
+        #: The probations that have ended without a test, until the device's steps show whether it has recovered.
+        self._suspended: dict[str, Probation] = {}
         self._steps: dict[tuple[str, str], int] = {}
         #: When each device last computed a step.
         self._stepped_s: dict[str, float] = {}
@@ -51,6 +58,16 @@ class Activity:
         self.busy: frozenset[str] = frozenset()
         #: Measured over usual time, for each device where the ratio is worth publishing.
         self.slowdowns: dict[str, float] = {}
+
+    def use(self, devices: Iterable[LocalDevice]) -> None:
+        """Replace the site's devices. A device that stays keeps its usual times, its slowdown and its probation."""
+        following = {local.device.name: local for local in devices}
+        for name in self._devices:
+            if name not in following or not self._kept(name).hold_for(following[name]):
+                for by_device in self._speeds, self._probations, self._served, self._suspended:
+                    by_device.pop(name, None)
+        self._devices = following
+        self._speeds = {name: self._speeds.get(name) or DeviceSpeed() for name in following}
 
     def calibrated(self, devices: Iterable[LocalDevice]) -> None:
         """Use a new calibration, and drop the slowdowns that only the former one has shown."""
@@ -64,21 +81,16 @@ class Activity:
 
     def kept_times(self) -> dict[str, KeptTimes]:
         """The usual times of each device that has any."""
-        return {
-            name: KeptTimes(local.model, local.threads, _calibrated_bandwidth(local), times)
-            for name, local in self._devices.items()
-            if any((times := self._speeds[name].usual_times).values())
-        }
+        return {name: kept for name in self._devices if any((kept := self._kept(name)).usual_times.values())}
+
+    def _kept(self, device: str) -> KeptTimes:
+        local = self._devices[device]
+        return KeptTimes(local.model, local.threads, _calibrated_bandwidth(local), self._speeds[device].usual_times)
 
     def restore(self, kept_times: Mapping[str, KeptTimes]) -> None:
         """Take over the usual times of an earlier run, for the devices that are still the same."""
         for name, kept in kept_times.items():
-            local = self._devices.get(name)
-            if (
-                local is not None
-                and (kept.processor, kept.threads) == (local.model, local.threads)
-                and kept.calibrated_bandwidth in (0.0, _calibrated_bandwidth(local))
-            ):
+            if name in self._devices and kept.hold_for(self._devices[name]):
                 self._speeds[name] = DeviceSpeed(kept.usual_times)
 
     def would_spoil_calibration(self, now: float) -> bool:
@@ -107,13 +119,22 @@ class Activity:
         together = sum(other.stage == shard.stage for other in job.shards.values()) > 1
         forecaster = partial(forecast, shard=shard, local=self._devices[device], together=together)
         self._speeds[device].observe(part_of(shard), timed, forecaster)
-        if self._speeds[device].slowdown == 1.0:
+        self._follow_steps(device, now)
+
+    def _follow_steps(self, device: str, now: float) -> None:
+        """Begin, continue or end the probation of a device that has just computed."""
+        speed = self._speeds[device]
+        if speed.slowdown == 1.0:
             self._probations.pop(device, None)
-        elif device in self._probations:
-            self._probations[device].stepped_s = now
-        else:
+            if device in self._suspended and speed.is_seen_healthy:
+                del self._suspended[device]
+            return
+        probation = self._probations.get(device) or self._suspended.pop(device, None)
+        if probation is None:
             served = self._served.get(device)
-            self._probations[device] = served.following(now) if served else Probation(now, now)
+            probation = served.following(now) if served else Probation(now, now)
+        probation.stepped_s = now
+        self._probations[device] = probation
 
     def to_test(self, now: float) -> list[str]:
         """The slow devices without work whose test is due."""
@@ -127,16 +148,21 @@ class Activity:
         """Record a result of `mesh.daemon.host.speed_test.timed_ratio`. A test that met work does not count."""
         if device not in self.to_test(now):
             return
-        speed = self._speeds[device]
         probation = self._probations[device]
-        # A first estimate is about as wrong for the test as it was for the healthy steps.
-        healthy_ratio = speed.forecast_error if self._devices[device].device.preliminary else 1.0
-        passed = None if ratio is None or healthy_ratio is None else ratio < CLEAR * max(healthy_ratio, 1.0)
+        passed = None if ratio is None else self._passes(device, ratio)
         if probation.ends_with(passed, now):
             if passed and not probation.has_failed:
-                speed.refute_forecasts()
+                self._speeds[device].refute_forecasts()
             self._served[device] = probation
             self._clear(device)
+
+    def _passes(self, device: str, ratio: float) -> bool | None:
+        """Whether a test's ratio shows a healthy device; None if the device's figures are too rough to tell."""
+        # A first estimate is about as wrong for the test as it was for the healthy steps.
+        healthy_ratio = self._speeds[device].forecast_error if self._devices[device].device.preliminary else 1.0
+        if healthy_ratio is not None:
+            return ratio < CLEAR * max(healthy_ratio, 1.0)
+        return False if ratio >= CLEAR * ESTIMATE_DOUBT else None
 
     def _clear(self, device: str) -> None:
         self._speeds[device].reset()
@@ -152,6 +178,7 @@ class Activity:
         for device, probation in list(self._probations.items()):
             if probation.is_due(now) and not probation.needs_test(self._speeds[device].slowdown):
                 self._clear(device)
+                self._suspended[device] = probation
         self.slowdowns = {device: speed.slowdown for device, speed in self._speeds.items() if speed.slowdown > 1.0}
         for device, at in self._stepped_s.items():
             share = self._utilisation.get(device, 0.0)

@@ -7,7 +7,8 @@ A *relapse* is a slowdown within `REMEMBERED_S` of the end of the last probation
 3. Otherwise the test may be blind to the cause, such as heat under load. The device then has to rest for `COOLING_S`,
    and twice as long with each relapse. So does one that cannot be tested.
 4. A brief slowdown needs no such rest unless it is a relapse. Below `MILD` it needs neither a rest nor a test, so that
-   a slow half minute never moves a job that has become idle.
+   a slow half minute never moves a job that has become idle. But if the device's next steps are slow again, the same
+   period goes on. Otherwise a chat with pauses between its answers would stay on a slow device for ever.
 
 Example: a game slows a GPU, and its job leaves. Tests fail for an hour. The first one after the game clears the GPU.
 """

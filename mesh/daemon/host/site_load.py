@@ -46,9 +46,7 @@ class SiteLoad:
     def use(self, devices: Iterable[LocalDevice]) -> None:
         """Replace the site's list of devices."""
         self.capacity.use(devices)
-        kept_times = self.activity.kept_times()
-        self.activity = Activity(self.capacity)
-        self.activity.restore(kept_times)
+        self.activity.use(self.capacity)
 
     def calibrated(self, devices: Iterable[LocalDevice]) -> None:
         """Update the devices' speeds from a new calibration."""

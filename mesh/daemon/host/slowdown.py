@@ -3,7 +3,8 @@
 A step's *kind* is its worker's part of a model, and its shape. Each kind has a *usual time* on a device. A *sample* is
 the time of some steps over their usual time. The *slowdown* is the level of the samples.
 
-1. Every step counts, with the time that its own rank computed. So a shard that waits for another is not blamed.
+1. Every step counts whose shape tells its work, with the time that its own rank computed. So a shard that waits for
+   another is not blamed, unless it waits within a GPU's queue, as for NCCL.
 2. A level has *shifted* if three in four of the last values are beyond it: by half over a few seconds, or by more than
    a fifth over a longer time. Less is noise, and so is a single pause.
 3. A usual time is the median of a kind's first healthy steps. After those it only shifts down, so slow never becomes
@@ -113,6 +114,8 @@ class DeviceSpeed:
         kinds = self._parts[part] = self._parts.pop(part, {})
         if len(self._parts) > _MAX_PARTS:
             del self._parts[next(iter(self._parts))]
+        if len(kinds) >= _MAX_SHAPES:
+            _make_room(kinds)
         sound = [
             (timed, kinds.get(timed.shape) or kinds.setdefault(timed.shape, _Kind()))
             for timed in report
@@ -154,6 +157,11 @@ class DeviceSpeed:
         """Whether some steps take longer than the device was seen to take for them, whatever its calibration."""
         seen = (kind for kinds in self._parts.values() for kind in kinds.values() if not kind.is_inferred)
         return any(0 < NOISE * kind.usual_s <= _lately(kind.recent_s) for kind in seen if kind.recent_s)
+
+    @property
+    def is_seen_healthy(self) -> bool:
+        """Whether the latest steps show the usual speed. A slowdown of 1 may only mean that few steps have run."""
+        return len(self._samples) >= SHORT_WINDOW and _lately(self._samples) < _RECOVERED
 
     def refute_forecasts(self) -> None:
         """Record that a test found the device healthy all along. If only forecasts said otherwise, they were wrong."""
@@ -213,6 +221,16 @@ class DeviceSpeed:
         elif level > NOISE and level != self.slowdown:
             self.slowdown = round(level, 1)
             self._samples = deque(latest, maxlen=LONG_WINDOW)
+
+
+def _make_room(kinds: dict[StepShape, _Kind]) -> None:
+    """Forget a quarter of the kinds: first those without a usual time, then those that have not taken it for longest.
+
+    Batches that mix prefill and decoding have many shapes, of which most never return.
+    """
+    by_value = sorted(kinds, key=lambda shape: (kinds[shape].usual_s > 0, kinds[shape].usual_in))
+    for shape in by_value[: len(kinds) // 4]:
+        del kinds[shape]
 
 
 def _lately(values: Iterable[float]) -> float:

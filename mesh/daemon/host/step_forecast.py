@@ -13,7 +13,7 @@ from topology.network.nodes import GRAPH_SPLITS_S, calibration_for
 #: The doubt for one row, and for more. On a Xeon, SmolLM2 in Q4_1 took 1.25 times its forecast, and IQ2 layers 1.6.
 _LONE_DOUBT, _BATCH_DOUBT = 2.0, 2.5
 #: What a first estimate adds to the doubt. On that Xeon it was 2.7 times too fast.
-_ESTIMATE_DOUBT: Final = 3.0
+ESTIMATE_DOUBT: Final = 3.0
 #: What a step may take beside its layers.
 _STEP_S: Final = 0.001
 #: Beyond these sizes a step depends on kernels that calibration does not time.
@@ -50,5 +50,5 @@ def forecast(shape: StepShape, *, shard: Assignment, local: LocalDevice, togethe
     seconds += (shape.rows - 1) * 2 * work.weights / flops
     doubt = _LONE_DOUBT if shape.rows == 1 else _BATCH_DOUBT
     if device.preliminary or (local.is_assumed and shard.backend != GGML):
-        doubt *= _ESTIMATE_DOUBT
+        doubt *= ESTIMATE_DOUBT
     return Forecast(seconds * (figures.together if together else 1.0), doubt)
