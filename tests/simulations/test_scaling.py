@@ -11,6 +11,7 @@ from mesh.daemon.owner.deployment import eviction
 from mesh.daemon.owner.planning import demand
 from mesh.errors import JobCancelled, NotAllowed
 from mesh.identity.users.quota import Quota
+from mesh.wire.v1 import peer_pb2
 from simulations.peers.tokens import tokens_of
 from tests.support.simulations.sites import running
 
@@ -130,6 +131,19 @@ def test_a_direct_answer_goes_on_at_the_owner_when_its_worker_dies(scaled):
     mesh.ask("c", generate(job, prompt_of(50), count=120, on_token=kill_later))
     mesh.wait(2)
     assert (seen[0], at_owner(mesh, job), job.scaled.plans) == (before, before + 1, {})
+
+
+def test_a_rings_pace_counts_the_streams_that_its_site_answers_directly():
+    with running(gib=12.0) as mesh:
+        job = mesh.submit({"sites": ["c"]})
+        serving = mesh.sites["a"].registry.get(job.id).serving
+
+        async def beside_three(client):
+            serving.note_direct(peer_pb2.DirectEvent(running=3))
+            await generate(job, prompt_of(50), count=600)(client)
+            return serving.pace
+
+        assert mesh.ask("a", beside_three).streams == pytest.approx(4)
 
 
 def test_a_direct_answer_outlasts_the_jobs_owner(scaled):

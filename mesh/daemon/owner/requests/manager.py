@@ -610,7 +610,7 @@ class RequestManager:
                 gap_s,
                 timings,
                 tokens=generated,
-                streams=len(self._requests),
+                streams=self.load,
                 prompt_rows=self._prompt_rows(before_s),
             )
             if len(self._requests) == 1 and before_s > self._shared_s:
