@@ -207,7 +207,10 @@ class ToolCalls:
         return []
 
     def _unclosed(self, pattern: _Pattern, head: re.Match[str]) -> list[ToolCall]:
-        """The calls in whole JSON that another tag follows in place of their closing mark, as an invented result."""
+        """The calls whose JSON is complete, but is followed by another tag instead of their closing mark.
+
+        A model writes that when it goes on to invent the tool's result.
+        """
         is_json = pattern.syntax.arguments in (Notation.JSON, Notation.OBJECT)
         if is_json and self._held.find(pattern.closer, head.end()) < 0:
             with suppress(ValueError, RecursionError):

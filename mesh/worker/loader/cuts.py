@@ -90,7 +90,7 @@ class ShardingRules:
         if style in _COLUMNS:
             return Way(len(shape) - 1, self._parts(path, name, style, shape[-1])) if len(shape) > 1 else Way(rank0=True)
         if style not in _ROWS:
-            raise ValueError(f"its plan says {style} of {path}")
+            raise ValueError(f"transformers gives the tensor {path} the unsupported parallel style {style!r}")
         dim = max(len(shape) - 2, 0)
         return Way(dim, self._parts(path, name, style, shape[dim]))
 
