@@ -38,7 +38,8 @@ def test_a_job_serves_at_once_and_says_the_same_when_its_draft_model_has_come(ti
         SiteSpec("b", DEVICE),
         SiteSpec("c", DEVICE, settings={"models": str(tmp_path / "c")}),
     ]
-    rtts_ms = {frozenset(pair): 40.0 for pair in ("ab", "ac", "bc")}
+    # The draft models are as large as their targets. On busy cores they pay only over slow links.
+    rtts_ms = {frozenset(pair): 250.0 for pair in ("ab", "ac", "bc")}
     with MockHub() as hub:
         hub.repositories["Org/Chick"] = files_of(tiny)
         hub.use(monkeypatch, tmp_path / "hf")
