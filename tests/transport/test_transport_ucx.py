@@ -7,6 +7,7 @@ import select
 import struct
 import subprocess
 import sys
+from contextlib import closing
 from types import SimpleNamespace
 
 import psutil
@@ -171,3 +172,22 @@ def test_a_wait_that_ucx_refuses_again_and_again_is_slept_and_costs_no_core(monk
     finally:
         fabric.worker = worker
         fabric.close()
+
+
+@pytest.mark.skipif("ucx" not in available(), reason="ucxx is not installed (extra `ucx`)")
+def test_nobody_sleeps_on_a_message_that_arrived_just_before_the_arming():
+    with closing(open_fabric("ucx")) as near, closing(open_fabric("ucx")) as far:
+        sender, receiver = connect_pair(near, far)
+        while near.progress() or far.progress():
+            pass
+        sender.send(b"x")
+        near.progress()
+        worker = far.worker
+        try:
+            # Verbs arm without a word of what has arrived already, and raise no event for it.
+            far.worker = SimpleNamespace(arm=lambda: True, progress_once=worker.progress_once)
+            far._gate.ready = lambda: False
+            assert not far.arm()
+        finally:
+            far.worker = worker
+        assert far.progress() and receiver.poll().meta == b"x"

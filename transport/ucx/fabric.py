@@ -295,7 +295,9 @@ class UcxFabric:
                 time.sleep(_REST_S)
             return False
         self._vain = 0
-        return not self._gate.ready()
+        # Verbs promise an event only for completions after the arming. One that came just before it would wake nobody.
+        self.dirty = self.worker.progress_once()
+        return not (self.dirty or self._gate.ready())
 
     def close(self) -> None:
         """Give closing pipes up to `linger_s` to shut down, abort the others, then destroy the UCX worker and
