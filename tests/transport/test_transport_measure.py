@@ -3,9 +3,11 @@
 import os
 import select
 import socket
+import statistics
 import subprocess
 import sys
 from contextlib import ExitStack
+from itertools import chain, repeat
 
 import msgpack
 import pytest
@@ -14,7 +16,7 @@ from benchmarks.transport.probe import first_burst
 from benchmarks.transport.rows import LeftOut
 from mesh.common.codec import convert, encode
 from simulations.wide_area import Line
-from transport.links.measure import BURST_BYTES
+from transport.links.measure import BURST_BYTES, round_trips
 from transport.links.requests import ListenForProbe, ProbeReport, RunProbe
 from transport.place import LOOPBACK
 from transport.tcp.preface import endpoint
@@ -55,6 +57,17 @@ def test_two_processes_measure_what_lies_between_them():
         assert 0 < found.size_bytes <= 1.01 * BURST_BYTES  # frames have headers
         assert found.seconds > 0
         assert select.select([answers.stdout], [], [], 30)[0] and not report(answers).failures
+
+
+@pytest.mark.parametrize("pings_before", range(5))
+def test_one_ping_that_stalls_does_not_make_a_near_link_look_far(pings_before):
+    times_s = chain([0.002] * pings_before, [0.22], repeat(0.002))
+    assert statistics.median(round_trips(times_s.__next__)) == 0.002
+
+
+@pytest.mark.parametrize(("rtt_s", "count"), [(0.0001, 20), (0.011, 5), (0.2, 3)])
+def test_a_far_link_gets_few_pings(rtt_s, count):
+    assert round_trips(lambda: rtt_s) == [rtt_s] * count
 
 
 @pytest.mark.long

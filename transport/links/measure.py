@@ -16,6 +16,7 @@ import struct
 import sys
 import threading
 import time
+from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Final
 
@@ -29,8 +30,10 @@ from transport.tcp.bulk_streams import WIDE_RTT_S
 from transport.tcp.fabric import TcpFabric
 from transport.tcp.pipe import TcpPipe
 
-#: The max pings of a measurement, and the time after which no more are started: a distant pair needs only one.
-PINGS, PINGS_S = 20, 0.05
+#: The min and max pings of a measurement. With three, one ping that stalls does not become the median.
+MIN_PINGS, PINGS = 3, 20
+#: Beyond the min, pings go on until they have taken this long, with each counted at the median.
+PINGS_S: Final = 0.05
 #: The burst lasts until its rate is known (`transport.links.dispersion`), but at most this many bytes and seconds. TCP
 #: needs ten round trips of 0.2 s to grow from its first window to what 1 Gbit/s carries in 0.1 s.
 BURST_BYTES, BURST_S = 32 << 20, 2.0
@@ -147,11 +150,7 @@ def serve(channel: Channel, deadline: float) -> None:
 
 def over(channel: Channel, deadline: float) -> Figures:
     """Measure an open channel's latency and bandwidth with pings and one burst of data."""
-    _round_trip(channel, deadline)  # the first ping includes the connection set-up and the handshake
-    rtts: list[float] = []
-    begun = time.monotonic()
-    while len(rtts) < PINGS and (not rtts or time.monotonic() - begun < PINGS_S):
-        rtts.append(_round_trip(channel, deadline))
+    rtts = round_trips(lambda: _round_trip(channel, deadline))
     mark, chunk, sent = _BURST.pack(min(rtts)), bytes(CHUNK_BYTES), 0
     begun = time.monotonic()
     while sent < BURST_BYTES and time.monotonic() - begun < BURST_S and channel.poll() is None:
@@ -169,6 +168,15 @@ def over(channel: Channel, deadline: float) -> Figures:
     while len(meta := channel.receive(_left(deadline)).meta) != _RATE.size:
         pass  # skip an "enough" that crossed with the end of the burst
     return Figures(statistics.median(rtts), *_RATE.unpack(meta))
+
+
+def round_trips(ping: Callable[[], float]) -> list[float]:
+    """Sample a link's round trips in seconds. `ping` makes one round trip, and returns its time."""
+    ping()  # the first ping includes the connection set-up and the handshake
+    rtts = [ping() for _ in range(MIN_PINGS)]
+    while len(rtts) < PINGS and len(rtts) * statistics.median(rtts) < PINGS_S:
+        rtts.append(ping())
+    return rtts
 
 
 def _is_backed_up(channel: Channel) -> bool:
