@@ -22,7 +22,10 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 INSTALLED = ROOT / ".venv" / "rdma"
 HOSTS = ("10.77.0.1", "10.77.0.2")
-MODULES = ("virtio_pci", "virtio_net", "9pnet_virtio", "9p", "overlay", "crc32_generic", "ib_uverbs", "rdma_rxe")
+MODULES = (
+    *("virtio_pci", "virtio_net", "9pnet_virtio", "9p", "overlay", "crc32_generic", "ib_uverbs", "rdma_rxe"),
+    *("sch_prio", "sch_netem", "cls_u32"),  # for the test that delays TCP
+)
 #: An emulated processor is some twenty times slower than a real one. The guests' clocks run this many times slower
 #: than real time, so that the product's own deadlines hold unchanged, also where a guest gets only a part of a core.
 DILATION = 16

@@ -6,7 +6,6 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack, contextmanager
-from ipaddress import ip_interface
 from pathlib import Path
 
 import pytest
@@ -145,14 +144,15 @@ def run_job_of_two_shards(client, model="model"):
 
 @pytest.fixture(name="slow_tcp")
 def _slow_tcp():
-    """Soft-RoCE is no faster than TCP. Small segments put TCP behind, as it is on a real fabric."""
-    route = ["ip", "route", "add", str(ip_interface(f"{HOSTS[0]}/30").network), "dev", "eth0", "advmss", "256"]
-    subprocess.run(route, check=True)
-    run_there(*route)
+    """Soft-RoCE is no faster than TCP. A delay puts TCP behind, as it is on a real fabric. RoCE and gossip use UDP."""
+    for command in (
+        "qdisc add dev eth0 root handle 1: prio bands 4",
+        "qdisc add dev eth0 parent 1:4 netem delay 4ms",
+        "filter add dev eth0 parent 1: protocol ip u32 match ip protocol 6 0xff flowid 1:4",
+    ):
+        subprocess.run(["tc", *command.split()], check=True)
     yield
-    route[2] = "delete"
-    subprocess.run(route, check=True)
-    run_there(*route)
+    subprocess.run(["tc", "qdisc", "delete", "dev", "eth0", "root"], check=True)
 
 
 @contextmanager
