@@ -41,7 +41,7 @@ LONG_TIMEOUT_S = 3 * 3600
 
 
 class FailurePrinter:
-    """A plugin that prints each failure when it happens, because a run may be stopped before its summary."""
+    """A plugin that prints each failure and its output at once, because a run may be stopped before its summary."""
 
     def __init__(self, config):
         self._config = config
@@ -50,6 +50,8 @@ class FailurePrinter:
         terminal = self._config.pluginmanager.get_plugin("terminalreporter")
         if report.failed and terminal is not None:
             terminal.write_line(f"\nFAILED in {report.when}: {report.nodeid}\n{report.longreprtext}")
+            for title, text in report.sections:
+                terminal.write_line(f"--- {title}\n{text}")
             terminal.flush()
 
 
