@@ -181,8 +181,10 @@ class Connection:
         if not isinstance(error, Unanswered) or within.credentials is not None:
             return error  # inside a task there are no sockets to probe with
         used = self._credentials
-        if self._meeting is None or used is None:
+        if self._meeting is None:
             return explain(self.address, None if used is None else used.authority, "" if used is None else used.site)
+        if used is None:
+            return error  # the meeting failed, and its own probe has given the cause
         try:
             found = self._meeting()
         except MeshError as why:

@@ -1,6 +1,7 @@
 """Every call proves itself, and may do what its role allows; a refusal is an error of its own in the caller."""
 
 import time
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
@@ -18,6 +19,7 @@ from mesh.identity.site import Joiner, SiteIdentity
 from mesh.identity.users.tokens import LOCAL, Principal
 from mesh.rpc.channel import Connection
 from mesh.rpc.credentials import AUTHORIZATION, Credentials, for_user
+from mesh.rpc.errors import Unanswered, unreachable
 from mesh.wire.v1 import identity_pb2, identity_pb2_grpc, mesh_pb2, mesh_pb2_grpc, peer_pb2, peer_pb2_grpc
 from tests.support.serving import serving
 
@@ -282,6 +284,20 @@ def test_without_a_token_a_client_is_told_that_it_needs_one(world):
     address, _, _, _ = world
     with pytest.raises(IdentityError, match=r"needs a token: it is ams of cluster demo\.\w{8}; set MESH_TOKEN"):
         ask(address, None)
+
+
+def test_a_client_with_a_token_is_not_told_that_it_needs_one_by_a_peer_that_has_just_started(world):
+    address, ams, _, _ = world
+
+    def too_early():
+        raise unreachable(address)
+
+    meetings = iter([too_early, user(ams, address, "observe")])
+    with closing(Connection(address, lambda: next(meetings)())) as connection:
+        with pytest.raises(Unanswered) as failure:
+            connection.meet()
+        assert connection.explained(failure.value) is failure.value
+        assert connection.call(connection.stub.Status, mesh_pb2.StatusRequest(), "status", 5.0).json == "{}"
 
 
 def test_a_token_for_one_site_is_not_shown_to_another(world):
