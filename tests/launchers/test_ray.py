@@ -1,5 +1,6 @@
 """Two machines of a Ray cluster become a site's nodes. Ray starts several on one machine for tests."""
 
+import os
 import re
 import subprocess
 import sys
@@ -36,7 +37,9 @@ DEVICE = "cpu,memory=300MiB,flops=50e9,bandwidth=10e9"
 def cluster():
     """Where a cluster of two machines is, with a core each."""
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL, "text": True}
-    with subprocess.Popen([sys.executable, "-c", CLUSTER], **pipes) as process:
+    # Ray gives its workers a niceness of 15, at which the tests that run beside this one starve them.
+    environment = {**os.environ, "RAY_worker_niceness": "0"}
+    with subprocess.Popen([sys.executable, "-c", CLUSTER], env=environment, **pipes) as process:
         yield process
         process.communicate(timeout=60)
 
