@@ -200,10 +200,10 @@ class Fleet:
         below = psutil.Process(self.pid(site)).children(recursive=True)
         return [process for process in below if _is_worker(process, device)]
 
-    def cpu_s(self) -> float:
-        """The CPU seconds that all running sites have used, including their child processes."""
+    def cpu_s(self, *sites: str) -> float:
+        """The CPU seconds that these sites (by default all) have used, with their child processes, if they run."""
         used = 0.0
-        for site in filter(self.alive, self.sites):
+        for site in filter(self.alive, sites or self.sites):
             daemon = psutil.Process(self.pid(site))
             for process in (daemon, *daemon.children(recursive=True)):
                 with contextlib.suppress(psutil.Error):

@@ -40,7 +40,7 @@ _ROOMY_BYTES: Final = 1 << 46
 #: numbers, so exactly enough would not do.
 _SPARE: Final = 1.08
 CONVERGE_S: Final = 90.0
-#: The sites count as idle if they use less than a fifth of a CPU for this long.
+#: A site counts as idle if it uses less than a fifth of a CPU for this long. Six idle sites together can use more.
 REST_S: Final = 0.5
 
 T = TypeVar("T")
@@ -170,11 +170,12 @@ class DrillSites:
 
 def rest(fleet: Fleet) -> None:
     """Wait until the sites are idle. A site that has just started imports torch, and all share this machine's CPUs."""
-    used_s, deadline = fleet.cpu_s(), time.monotonic() + CONVERGE_S
+    deadline = time.monotonic() + CONVERGE_S
     while time.monotonic() < deadline:
+        before_s = {site: fleet.cpu_s(site) for site in fleet.sites}
         time.sleep(REST_S)
-        before_s, used_s = used_s, fleet.cpu_s()
-        if 0 <= used_s - before_s < REST_S / 5:  # negative: a process has exited, and its time is missing
+        # A difference is negative if a process has exited, because its time is then missing.
+        if all(0 <= fleet.cpu_s(site) - used_s < REST_S / 5 for site, used_s in before_s.items()):
             return
 
 
