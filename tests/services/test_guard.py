@@ -3,6 +3,7 @@
 import time
 from contextlib import closing
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -288,12 +289,8 @@ def test_without_a_token_a_client_is_told_that_it_needs_one(world):
 
 def test_a_client_with_a_token_is_not_told_that_it_needs_one_by_a_peer_that_has_just_started(world):
     address, ams, _, _ = world
-
-    def too_early():
-        raise unreachable(address)
-
-    meetings = iter([too_early, user(ams, address, "observe")])
-    with closing(Connection(address, lambda: next(meetings)())) as connection:
+    meeting = Mock(side_effect=[unreachable(address), user(ams, address, "observe")()])
+    with closing(Connection(address, meeting)) as connection:
         with pytest.raises(Unanswered) as failure:
             connection.meet()
         assert connection.explained(failure.value) is failure.value
