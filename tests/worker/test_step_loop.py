@@ -26,6 +26,7 @@ from mesh.protocol.worker import (
     WorkerRequest,
 )
 from mesh.sampling import SamplingParams
+from tests.support.transport.harness import PROCESSES
 from tests.support.worker.ring_fakes import EPOCH, Cast, argmax, expected
 from transport.collectives import shared_memory, vendor
 from transport.collectives.ranks import Group
@@ -272,6 +273,27 @@ def test_a_neighbour_that_never_answers_is_named_after_the_deadline():
     ring.told(seat, id)
     assert "site1/0" in seat.reply(id).message and seat.reply(id).code == "deadline"
     ring.close()
+
+
+@pytest.mark.parametrize("backend", PROCESSES)
+def test_a_worker_listens_anew_only_after_a_channel_over_ucx_has_failed_to_open(cast, backend):
+    ring = cast(1, 1, backend=backend)
+    seat, absent = ring.seats
+    addresses = ring.prepare()
+    assert ring.prepare() == addresses
+    ring.epoch = (2, "")
+    ring.prepare()
+    never = Neighbour("previous", 0, absent.name, backend, b"", bytes(32), b"never")
+    neighbours = (never, replace(never, role="next", hello=b"nor"))
+    assert ring.told(seat, seat.tell(Connect, ring.epoch, neighbours, 0.05)).code == "deadline"
+    ring.epoch = (3, "")
+    renewed = ring.prepare()
+    assert (renewed[seat.name] != addresses[seat.name]) == (backend == "ucx")
+    assert renewed[absent.name] == addresses[absent.name]
+    ring.connect()
+    ring.start(PROMPT, 10).check()
+    assert ring.finish() == expected(PROMPT, 10)
+    assert ring.prepare() == renewed
 
 
 def test_a_dead_neighbour_is_accused_once_and_the_survivors_serve_the_next_epoch(cast):

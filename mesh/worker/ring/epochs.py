@@ -22,6 +22,7 @@ from mesh.protocol.worker import (
     Emit,
     Epoch,
     LoadProgressEvent,
+    Prepare,
     Shutdown,
     WorkerPing,
 )
@@ -152,6 +153,8 @@ class EpochLoop(ABC):
         elif isinstance(command, Shutdown):
             self._reset("released")
             self.ended = True
+        elif isinstance(command, Prepare) and not command.grows:
+            self.links.close_blocked()  # only here, because the reply tells the owner the new address
         return self._carry_out(command)
 
     def _fence(self, epoch: Epoch) -> None:

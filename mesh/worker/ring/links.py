@@ -1,7 +1,8 @@
 """A worker's channels: listening, connecting to neighbours, polling, waiting, and interrupting a wait.
 
-Listeners live as long as the worker, and channels within a stage as long as an epoch. Channels to other stages stay
-open, because the next epoch may reuse them. Only the step thread may use anything here, except `wake`.
+Listeners live as long as the worker, unless UCX seems blocked (`RingChannels.close_blocked`). Channels within a stage
+live as long as an epoch. Channels to other stages stay open, because the next epoch may reuse them. Only the step
+thread may use anything here, except `wake`.
 """
 
 from __future__ import annotations
@@ -129,6 +130,8 @@ class RingChannels:
         self._acceptors: dict[str, Acceptor] = {}
         self._opening: dict[bytes, Neighbour] = {}
         self._connecting: list[tuple[Neighbour, Channel]] = []
+        #: Whether a channel over UCX has failed to open since that fabric was opened.
+        self._ucx_may_be_blocked = False
         self._idle = threading.Event()
 
     # -- listening
@@ -157,6 +160,21 @@ class RingChannels:
         if not self._acceptors:
             raise WorkerError(f"no transport works here ({'; '.join(reasons) or 'none was asked for'})")
         return {backend: acceptor.address for backend, acceptor in self._acceptors.items() if backend in set(backends)}
+
+    def close_blocked(self) -> None:
+        """Close all channels and the UCX fabric if a channel over UCX has failed to open. `listen` opens a new fabric.
+
+        All neighbours on this machine write into one queue of the UCX worker. A neighbour that is killed in the middle
+        of a write blocks that queue for good, and UCX reports no error. The only sign is that no channel opens.
+        """
+        if not self._ucx_may_be_blocked:
+            return
+        self.drop()
+        self._ucx_may_be_blocked = False
+        self._acceptors.pop("ucx").close()
+        fabric = self._fabrics.pop("ucx")
+        self._fabric_list = tuple(self._fabrics.values())
+        fabric.close()
 
     # -- opening
 
@@ -222,8 +240,11 @@ class RingChannels:
     @property
     def missing(self) -> list[str]:
         """The names of the neighbours that have not answered yet."""
-        waiting = [*self._opening.values(), *(neighbour for neighbour, _ in self._connecting)]
-        return sorted({neighbour.name for neighbour in waiting})
+        return sorted({neighbour.name for neighbour in self._awaited})
+
+    @property
+    def _awaited(self) -> list[Neighbour]:
+        return [*self._opening.values(), *(neighbour for neighbour, _ in self._connecting)]
 
     def _place(self, neighbour: Neighbour, channel: Channel) -> None:
         if neighbour.role == "shard":
@@ -343,6 +364,7 @@ class RingChannels:
 
     def forget(self) -> None:
         """Abandon the channels that are still being opened."""
+        self._ucx_may_be_blocked |= any(neighbour.backend == "ucx" for neighbour in self._awaited)
         for hello, neighbour in self._opening.items():
             self._acceptors[neighbour.backend].forget(hello)
         self._opening = {}
