@@ -7,6 +7,7 @@ connects to the Unix socket, says its process id, and is driven by lines of JSON
 
 from __future__ import annotations
 
+import importlib
 import json
 import os
 import random
@@ -18,7 +19,16 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from transport import Acceptor, Channel, Fabric, TransportError, TransportTimeout, connect_channel, open_fabric
+from transport import (
+    Acceptor,
+    Channel,
+    Fabric,
+    TransportError,
+    TransportTimeout,
+    available,
+    connect_channel,
+    open_fabric,
+)
 from transport.place import BindAddress
 
 #: Messages in each direction in one test case, and collectives in one. Their sizes follow.
@@ -146,8 +156,9 @@ def _channel(fabric: Fabric, order: dict[str, Any], say: Any) -> Channel:
 
 
 def _settle(fabric: Fabric) -> None:
+    """Wait until the closing pipes have released their descriptors, so that these do not count as leaked."""
     deadline = time.monotonic() + 2.0
-    pipes: Any = getattr(fabric, "_pipes", ())
+    pipes: Any = fabric.pipes  # type: ignore[attr-defined]
     while pipes and time.monotonic() < deadline:
         fabric.wait(0.01)
 
@@ -245,9 +256,10 @@ def main() -> None:
     import torch
 
     import transport.collectives.ranks
-    import transport.links.relay
-    import transport.tcp.fabric  # noqa: F401
+    import transport.links.relay  # noqa: F401
 
+    for backend in available():  # UCX takes a second to import, for which the other end of a new channel does not wait
+        importlib.import_module(f"transport.{backend}.fabric")
     torch.set_num_threads(1)
     path = sys.argv[1]
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for those that are killed

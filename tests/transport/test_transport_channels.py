@@ -329,7 +329,7 @@ def test_a_channel_and_its_buffers_are_forgotten_after_close(channels):
     until(lambda: tickets[0].done, near.fabric, far.fabric)
     near.close()
     raises_soon(ChannelClosed, far, near)
-    until(lambda: not getattr(near.fabric, "_pipes", None), near.fabric, far.fabric)
+    until(lambda: not near.fabric.pipes, near.fabric, far.fabric)
     del payload
     gc.collect()
     assert alive() is None
