@@ -16,6 +16,9 @@ collectives; over TCP also through a relay.
 Both ends must get all that was sent, or an exception of the transport's own by the deadline of what they were doing,
 the stopped one when it goes on. What is received must be what was sent. At the end of each batch no pipe, task,
 descriptor or payload may be left. Exit code 1 where anything else was seen. In memory both ends are in this process.
+
+A killed sender can block a UCX fabric for good, and workers then replace theirs (`mesh.worker.ring.links`). So no
+fabric that has met a kill over UCX serves another test case.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -151,6 +154,11 @@ class Meetings:
             ends = [await stack.enter_async_context(self._helper("end"))]
             if case.work == "collective":
                 ends.append(await stack.enter_async_context(self._helper("end")))
+            driver = self._driver
+            if self._backend == "ucx" and case.fault == "kill":
+                driver = await stack.enter_async_context(_own_driver(self._backend))
+                for end in ends:
+                    end.doomed = True
             order = {
                 "backend": self._backend,
                 "work": case.work,
@@ -194,7 +202,7 @@ class Meetings:
             async with trio.open_nursery() as nursery:
                 if case.work != "collective":
                     nursery.start_soon(strike)
-                    outcome = await self._near(case, address, strike_s, limits)
+                    outcome = await self._near(driver, case, address, strike_s, limits)
                 else:
                     second = {**order, "address": address.hex(), "rank": 1}
                     for name in own.values():
@@ -222,11 +230,11 @@ class Meetings:
                 self._count(end, answer["descriptors"])
             return " / ".join(said)
 
-    async def _near(self, case: Case, address: bytes, strike_s: float, limits: Limits) -> str:
+    async def _near(self, driver: Driver, case: Case, address: bytes, strike_s: float, limits: Limits) -> str:
         """Run this process's end of a test case under trio, and return its outcome."""
         try:
             channel = connect_channel(
-                self._driver.fabric,
+                driver.fabric,
                 address,
                 name="far",
                 key=random.Random(f"{case.seed} meeting").randbytes(32),
@@ -240,18 +248,18 @@ class Meetings:
         with trio.CancelScope() as scope:
             if case.fault == "cancel":
                 scope.deadline = trio.current_time() + strike_s
-            outcome = await self._talk(case, channel, limits, payloads)
+            outcome = await self._talk(driver, case, channel, limits, payloads)
         if outcome == "delivered":
             channel.close()
         else:
             channel.abort()
-        self._driver.fabric.wake()
+        driver.fabric.wake()
         if outcome != "delivered" and _held(payloads):
             gc.collect()
             self._held += _held(payloads)
         return outcome
 
-    async def _talk(self, case: Case, channel: Channel, limits: Limits, payloads: list[bytes]) -> str:
+    async def _talk(self, driver: Driver, case: Case, channel: Channel, limits: Limits, payloads: list[bytes]) -> str:
         seen: set[int] = set()
         found = "delivered"
 
@@ -261,7 +269,7 @@ class Meetings:
                 payloads.append(data)
                 began, allowed_s = time.monotonic(), channel.allowance_s(len(data))
                 try:
-                    await self._driver.send(channel, b"%d" % index, data, allowed_s, bulk=case.work == "bulk")
+                    await driver.send(channel, b"%d" % index, data, allowed_s, bulk=case.work == "bulk")
                 finally:
                     limits.took(began, allowed_s)
 
@@ -271,7 +279,7 @@ class Meetings:
                 for _ in range(COUNT):
                     began, allowed_s = time.monotonic(), channel.allowance_s(1_000_000)
                     try:
-                        message = await self._driver.receive(channel, allowed_s)
+                        message = await driver.receive(channel, allowed_s)
                     finally:
                         limits.took(began, allowed_s)
                     check(message, {"seed": case.seed, "work": case.work}, "far", seen)
@@ -315,20 +323,37 @@ class Meetings:
 
     async def left(self) -> dict[str, int]:
         """Count the resources still in use between batches, to detect leaks."""
-        pipes: Any = self._driver.fabric.pipes  # type: ignore[attr-defined]
-        for _ in range(100):
-            if not pipes:
-                break
-            await trio.sleep(0.03)
+        pipes = await _pipes_left(self._driver)
         await trio.sleep(0.1)
         gc.collect()
         return {
-            "pipes": len(pipes),
+            "pipes": pipes,
             "tasks": trio.lowlevel.current_statistics().tasks_living,
             "descriptors": descriptors() - self._pool.open,
             "payloads": self._held,
             "kib": _resident_kib(),
         }
+
+
+async def _pipes_left(driver: Driver) -> int:
+    """How many pipes a fabric has after they have had three seconds to close."""
+    pipes: Any = driver.fabric.pipes  # type: ignore[attr-defined]
+    for _ in range(100):
+        if not pipes:
+            break
+        await trio.sleep(0.03)
+    return len(pipes)
+
+
+@asynccontextmanager
+async def _own_driver(backend: str) -> AsyncIterator[Driver]:
+    """A fabric for one test case. Raises Wrong if the case leaves a pipe."""
+    with closing(prepare(open_fabric(backend))) as fabric:
+        async with open_driver(fabric) as driver:
+            yield driver
+            pipes = await _pipes_left(driver)
+    if pipes:
+        raise Wrong(f"{pipes} pipes left")
 
 
 async def _processes(backend: str, count: int, seed: int) -> dict[str, Any]:
