@@ -8,7 +8,7 @@ from mesh.daemon.owner.figures import slowness
 from mesh.daemon.owner.planning.move_rules import STEADY_S
 from mesh.daemon.owner.rings.wanted import RETRY_S
 from mesh.errors import ModelError, PlanError
-from tests.support.owner.coordinators import MEMORY, expected, request, running, tokens_of
+from tests.support.owner.coordinators import ALL_NEEDED, MEMORY, expected, request, running, tokens_of
 from topology.explain.eviction import RunningJob
 
 #: By then a job has moved, if it does.
@@ -59,6 +59,35 @@ async def test_a_job_moves_back_only_to_a_clearly_better_site(tmp_path, autojump
         world.peers["b"].dead = False
         await trio.sleep(QUARANTINE_S + SOON_S)
         assert job.plan.sites == (home,)
+
+
+async def drained_after_a_restart(world):
+    """Loses a site of the ring, brings it back, and drains another within its quarantine. Returns both sites."""
+    job = await settled(world)
+    restarted = next(site for site in job.plan.sites if site != "a")
+    world.peers[restarted].kill()
+    await trio.sleep(QUARANTINE_S / 3)
+    assert job.is_ready and restarted not in job.plan.sites
+    world.peers[restarted].dead = False
+    drained = next(site for site in job.plan.sites if site != "a")
+    world.drained.add(drained)
+    await trio.sleep(QUARANTINE_S / 3)
+    return restarted, drained
+
+
+@pytest.mark.parametrize(
+    ("memory_bytes", "constraints"), [(4 * MEMORY, {"stages": 3}), (ALL_NEEDED, {})], ids=["its shape", "its memory"]
+)
+async def test_a_drain_takes_a_restarted_site_that_the_job_needs(tmp_path, autojump_clock, memory_bytes, constraints):
+    async with running(tmp_path, "abcd", memory_bytes, constraints) as world:
+        _, drained = await drained_after_a_restart(world)
+        assert set(world.coordinator.job.plan.sites) == set("abcd") - {drained}
+
+
+async def test_a_drain_avoids_a_restarted_site_that_the_job_can_do_without(tmp_path, autojump_clock):
+    async with running(tmp_path, "abcde", 4 * MEMORY, {"stages": 3}) as world:
+        avoided = await drained_after_a_restart(world)
+        assert set(world.coordinator.job.plan.sites) == set("abcde").difference(avoided)
 
 
 async def test_a_job_does_not_get_slower_to_free_the_reserve(tmp_path, autojump_clock):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -17,6 +18,7 @@ from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.deployment.migration import by_device, in_place
 from mesh.daemon.owner.deployment.prefetch import prefetch_beside
+from mesh.daemon.owner.planning.capacity import answering
 from mesh.daemon.owner.planning.changes import Changes
 from mesh.daemon.owner.planning.drafting import assigned
 from mesh.daemon.owner.planning.dropped import dropped
@@ -178,13 +180,27 @@ class Moves:
 
     async def _plan_for(self, cause: Cause, info: ModelInfo, plan: Plan) -> Plan:
         if cause.how == DRAIN:
-            return await self._planning.elsewhere(info, must=True)
+            return await self._off_drained_sites(info, plan)
         terms = MoveTerms()
         if cause.how == REBALANCING:
             pace = self._planning.learning.last_pace
             terms = MoveTerms(margin(pace), planned_streams(plan.objective, pace, is_slow=bool(self._ring.speed.line)))
         shunned = frozenset[str]().union(*self._shunned()).difference(plan.needed_bytes)
         return await self._planning.elsewhere(info, must=False, terms=terms, shunned=shunned)
+
+    async def _off_drained_sites(self, info: ModelInfo, plan: Plan) -> Plan:
+        """The plan that follows `plan` in a drain. Raises TopologyError and MeshError.
+
+        If no other plan fits, or keeps the job's constraints, the quarantine of lost sites that answer again ends. In a
+        rolling restart the previous site is such a site, whenever it has stopped before the ring had left it.
+        """
+        if quarantined := self._losses.sites(trio.current_time()):
+            with suppress(TopologyError):
+                following = await self._planning.elsewhere(info, must=True)
+                if self._lacks(following) <= self._lacks(plan):
+                    return following
+            self._losses.pardon(await answering(self._view, quarantined))
+        return await self._planning.elsewhere(info, must=True)
 
     def _way_back(self, plan: Plan) -> Plan | None:
         """The plan before the last move, if that move has lost its trial and the ring can still go back."""
