@@ -18,6 +18,7 @@ import trio
 
 from mesh.client import aio
 from mesh.errors import MeshError
+from mesh.protocol.documents import RecoveryReport
 from mesh.version import VERSION
 from simulations.drills.catalogue import UNDER_WAY
 from simulations.drills.drill import Drill
@@ -126,9 +127,11 @@ class RollingUpgrade:
                     if status.state == "ready" and set(ring) == others and status.owner != gone:
                         stages = " -> ".join(map(self._labelled, ring))
                         return f"job of {self._labelled(status.owner)}: {stages}"
-                    seen = f"it is {status.state} at {status.owner}, on {' -> '.join(ring)} {status.error}"
+                    seen = f"it is {status.state} at {status.owner}, on {' -> '.join(ring)} {status.error}".strip()
+                    if status.recoveries:
+                        seen += f"; its last epochs began because {'; '.join(_causes(status.recoveries))}"
                 await trio.sleep(POLL_S)
-        raise DrillError(f"job {job.id} did not go on at all sites but {gone} within {IDLE_S:g} s: {seen.strip()}")
+        raise DrillError(f"job {job.id} did not go on at all sites but {gone} within {IDLE_S:g} s: {seen}")
 
     def _labelled(self, site: str) -> str:
         return f"{site} ({'new' if site in self._fleet.upgraded else 'old'})"
@@ -150,6 +153,11 @@ class RollingUpgrade:
             versions = {member["site"]: member.get("version") for member in (await client.status())["members"]}
         if set(versions.values()) != {VERSION}:
             raise DrillError(f"not all members are of version {VERSION} at the end: {versions}")
+
+
+def _causes(recoveries: Sequence[RecoveryReport]) -> list[str]:
+    """What began each of a job's last few epochs, oldest first."""
+    return [recovery["failed"] for recovery in recoveries[-MIN_SITES:]]
 
 
 async def _flowing(scene: Scene) -> None:
