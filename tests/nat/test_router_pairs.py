@@ -9,7 +9,7 @@ import pytest
 
 from simulations.nat.fleet import NatFleet
 from simulations.nat.internet import Internet, InternetAccess
-from tests.support.nat.two_stages import hosts_of_workers, serve, wait_for_path
+from tests.support.nat.two_stages import hosts_of_workers, report, serve, wait_for_path
 
 pytestmark = pytest.mark.e2e
 
@@ -57,7 +57,9 @@ def test_two_sites_serve_a_job_over_the_best_path(cluster, first, second, reques
         assert "symmetric" in path.why and "port_mapping" in path.advice
 
     def uses_that_path():
-        assert hosts_of_workers(fleet, one) == {fleet.machines[path.via or other].public_host}
+        # A pair takes any relay until its links are measured, so the peer may have chosen a nearer one meanwhile.
+        ends = {path.via, report(fleet, one, other).via} - {""} if path.via else {other}
+        assert hosts_of_workers(fleet, one) in [{fleet.machines[end].public_host} for end in ends]
 
     serve(fleet, one, other, uses_that_path)
     if first is second:  # no later pair needs it
