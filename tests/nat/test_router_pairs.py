@@ -50,6 +50,9 @@ def test_two_sites_serve_a_job_over_the_best_path(cluster, first, second, reques
     fleet.wait_connected(one, other)
     must_be_direct = InternetAccess.PUBLIC in (first, second) or HARD.isdisjoint((first, second))
     path = wait_for_path(fleet, one, other, "direct", "punched", *(() if must_be_direct else ("relayed",)))
+    if path.via:  # a pair takes any relay until its links are measured, and may then choose a nearer one
+        fleet.wait(lambda: report(fleet, one, other).rtt_s is not None, "the relay's links are measured")
+        path = report(fleet, one, other)
     print(path)
     if first is InternetAccess.PORT_RESTRICTED and second in (InternetAccess.PORT_RESTRICTED, InternetAccess.SYMMETRIC):
         assert path.kind == ("punched" if second is InternetAccess.PORT_RESTRICTED else "relayed")
@@ -57,9 +60,7 @@ def test_two_sites_serve_a_job_over_the_best_path(cluster, first, second, reques
         assert "symmetric" in path.why and "port_mapping" in path.advice
 
     def uses_that_path():
-        # A pair takes any relay until its links are measured, so the peer may have chosen a nearer one meanwhile.
-        ends = {path.via, report(fleet, one, other).via} - {""} if path.via else {other}
-        assert hosts_of_workers(fleet, one) in [{fleet.machines[end].public_host} for end in ends]
+        assert hosts_of_workers(fleet, one) == {fleet.machines[path.via or other].public_host}
 
     serve(fleet, one, other, uses_that_path)
     if first is second:  # no later pair needs it
