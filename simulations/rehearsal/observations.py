@@ -23,6 +23,8 @@ class ObservedRequest:
     prompt_tokens: int = 0
     #: How many requests it stands for: itself, and those of skipped time. 1 if it has failed.
     count: int = 1
+    #: The index of its load in the scenario.
+    load: int = 0
 
 
 class ObservedJob(NamedTuple):
@@ -58,6 +60,17 @@ class ObservedTransfer(NamedTuple):
     is_spare: bool
 
 
+class Violation(NamedTuple):
+    """A promise of the product that a simulated run has broken."""
+
+    #: The name of the invariant.
+    check: str
+    at_s: float
+    what: str
+    #: If not empty, a short sentence that names the known fault of the product behind it.
+    known_as: str = ""
+
+
 @dataclass
 class Observations:
     """Everything that a report is made from. Each list is in the order of time, and `jobs` has every job at time 0."""
@@ -69,3 +82,4 @@ class Observations:
     ended_s: float = 0.0
     #: The start and the end of each stretch of quiet time that a simulation has skipped.
     skipped: list[tuple[float, float]] = field(default_factory=list)
+    violations: list[Violation] = field(default_factory=list)

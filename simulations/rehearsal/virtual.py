@@ -101,7 +101,7 @@ class VirtualRun:
         self._load_jobs()
         for number, load in enumerate(scenario.loads):
             chance = chance_of(self._seed, "load", number)
-            self._loads.append(VirtualLoad(mesh, load, self._job_ids[load.job], self._observer, chance))
+            self._loads.append(VirtualLoad(mesh, load, self._job_ids[load.job], self._observer, chance, number=number))
         self._wait(LOADING_S, until=lambda: all(load.is_connected for load in self._loads))
 
     def _load_jobs(self) -> None:

@@ -30,13 +30,21 @@ class VirtualLoad:
     """
 
     def __init__(
-        self, mesh: SimulatedMesh, load: ScenarioLoad, job_id: str, observer: VirtualObserver, chance: random.Random
+        self,
+        mesh: SimulatedMesh,
+        load: ScenarioLoad,
+        job_id: str,
+        observer: VirtualObserver,
+        chance: random.Random,
+        *,
+        number: int,
     ) -> None:
         self.is_connected = False
         #: The exception that has ended the client, if any.
         self.error: BaseException | None = None
         self._mesh = mesh
         self._load = load
+        self._number = number
         self._job_id = job_id
         self._observer = observer
         self._chance = chance
@@ -84,7 +92,7 @@ class VirtualLoad:
         """Send one request with a new prompt, and record it. Returns whether it got the right tokens."""
         load, observer = self._load, self._observer
         prompt = self._chance.choices(range(FIRST_TOKEN, VOCABULARY), k=load.prompt_tokens)
-        request = ObservedRequest(load.job, observer.now_s, prompt_tokens=load.prompt_tokens)
+        request = ObservedRequest(load.job, observer.now_s, prompt_tokens=load.prompt_tokens, load=self._number)
         observer.seen.requests.append(request)
         offset_s = request.began_s - trio.current_time()  # time that is skipped meanwhile is no gap in the answer
         tokens: list[int] = []

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import secrets
 import time
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 import trio
@@ -35,7 +36,9 @@ class Entry(NamedTuple):
     space: str
 
 
-def send_load(conductor: Channel, load: ScenarioLoad, entry: Entry, duration_s: float) -> list[ObservedRequest]:
+def send_load(
+    conductor: Channel, load: ScenarioLoad, number: int, entry: Entry, duration_s: float
+) -> list[ObservedRequest]:
     """Send a load for `duration_s`, and compare each answer with an undisturbed one. Raises that one's MeshError.
 
     The conductor first sends the job's id. It is told the seconds that the devices computed for each token of the
@@ -53,7 +56,7 @@ def send_load(conductor: Channel, load: ScenarioLoad, entry: Entry, duration_s: 
     conductor.send([sum(stage["compute_s"] for stage in timings["stages"]) for timings in passes[1:]])
     sender = _Sender(load, Question(prompt, load.answer_tokens, undisturbed.token_ids), zero_s=conductor.receive())
     trio.run(sender.run, entry, job_id, duration_s)
-    return sender.requests
+    return [replace(request, load=number) for request in sender.requests]
 
 
 class _Sender:

@@ -66,9 +66,9 @@ def conduct(caller: Channel, scenario: MeshScenario, loopback: bool) -> tuple[Me
         fleet = stack.enter_context(fleet_of(scenario, links, folder / "models"))
         injector = stack.enter_context(contextlib.closing(FleetInjector(fleet, links)))
         clients = []
-        for load in scenario.loads:
+        for number, load in enumerate(scenario.loads):
             entry = Entry(fleet.address(load.site), fleet.token, links.client_spaces[load.site] if links else "")
-            clients.append(stack.enter_context(child_process(send_load, load, entry, scenario.duration_s)))
+            clients.append(stack.enter_context(child_process(send_load, load, number, entry, scenario.duration_s)))
         scenario = _prepared(scenario, fleet, caller.send)
         first = {job.name: _serve(job, files[job.name], fleet, caller.send) for job in scenario.jobs}
         caller.send("asking for the undisturbed answers")
