@@ -162,6 +162,36 @@ def solve(
 
     With `thorough`, the whole Pareto front is searched too. The work of each search is appended to `spent`.
 
+    The search ranks devices by speed, and spares their reserves. So if the objective is cost and its solution has a
+    price, the free devices are searched alone.
+    """
+    best, outcome = _solve_off_cpus(request, thorough, max_work, spent)
+    if best is not None and best.price_per_hour and request.constraints.effective_objective == "cost":
+        free, free_outcome = _solve_off_cpus(request.among(_free_part(request.snapshot)), thorough, max_work, spent)
+        if free is not None and _has_all_of(free, best):
+            return free, free_outcome
+    return best, outcome
+
+
+def _free_part(snapshot: Snapshot) -> Snapshot:
+    """The mesh without the devices that have a price, or whose site has one. All sites stay, because they may relay."""
+    sites = (
+        replace(site, devices=tuple(each for each in site.devices if not each.price_per_hour + site.price_per_hour))
+        for site in snapshot.sites
+    )
+    return replace(snapshot, sites=tuple(sites))
+
+
+def _has_all_of(new: Solution, old: Solution) -> bool:
+    """Whether `new` keeps the standbys and the forced shape of `old`, which a running job gives up only if it must."""
+    return len(new.standbys) >= len(old.standbys) and new.search.constraints.forced >= old.search.constraints.forced
+
+
+def _solve_off_cpus(
+    request: PlanRequest, thorough: bool, max_work: float, spent: list[float] | None
+) -> tuple[Solution | None, SearchOutcome]:
+    """Search for a placement that leaves little work to CPUs.
+
     A few layers on a CPU can take longer than all the others on a GPU. So if the solution mixes CPUs and accelerators,
     or if there is no solution, the variants of `_off_cpu` are tried as well.
     """
@@ -250,10 +280,10 @@ def _is_worth_leaving_cpus(new: Solution, old: Solution, request: PlanRequest) -
     """Whether the placement `new`, found by keeping work off CPUs, gains enough to replace `old`, which uses a CPU."""
     previous = request.previous
     objective = request.constraints.effective_objective
-    if len(new.standbys) < len(old.standbys):
+    if not _has_all_of(new, old):
         return False
-    if old.search.constraints.forced and not new.search.constraints.forced:
-        return False  # a running job gives its shape up only where nothing else fits
+    if objective == "cost" and new.price_per_hour / new.rate > old.price_per_hour / old.rate:
+        return False
     if _serves_sooner(new, old, request):
         return True
     if _serves_sooner(old, new, request):
@@ -377,7 +407,8 @@ def _solve_on_network(
 def _cost(solution: Solution, requested: Constraints) -> Key:
     """A sort key that puts the best solution first."""
     if solution.fleet is not None:
-        return (-solution.rate,)
+        price = solution.price_per_hour / solution.rate if requested.effective_objective == "cost" else 0.0
+        return (price, -solution.rate)
     return sort_key(solution.chosen, requested.effective_objective)
 
 

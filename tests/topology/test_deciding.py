@@ -284,6 +284,28 @@ def test_the_least_costly_plan_counts_its_price_per_token() -> None:
     assert any(line.startswith("it costs 1 an hour") for line in plan.why)
 
 
+def office_and_cloud(office_mib: int = 1024) -> Snapshot:
+    """Two slow devices that are free, and two fast GPUs that are rented."""
+    free = [cpu(name, office_mib * MIB, 10e9) for name in ("d0", "d1")]
+    rented = [replace(cpu(name, ROOMY, 80e9), kind="cuda") for name in ("d0", "d1")]
+    return mesh([site("office", *free), site("cloud", *rented, price_per_hour=1.4)], {"office-cloud": 10})
+
+
+@pytest.mark.parametrize("more", [{}, {"concurrency": 4}, {"replicas": 2}, {"standbys": 1}, {"stages": 2}], ids=str)
+def test_the_least_costly_plan_rents_nothing_if_free_devices_are_enough(more: dict[str, int]) -> None:
+    plan = partition(office_and_cloud(), SMOL, {"objective": "cost", **more})
+    assert (plan.sites, plan.predicted.price_per_hour) == (("office",), 0)
+
+
+def test_the_least_costly_plan_rents_only_while_the_free_devices_are_away() -> None:
+    wanted = {"objective": "cost"}
+    rented = partition(office_and_cloud(office_mib=1), SMOL, wanted)
+    assert rented.sites == ("cloud",)
+    back = partition(office_and_cloud(), SMOL, wanted, previous=rented, streams=1)
+    assert back.sites == ("office",)
+    assert back.predicted.gain > 1
+
+
 def test_a_plan_with_everything_is_sound() -> None:
     snapshot = rich()
     plan = partition(snapshot, TOY, {"replicas": 2, "standbys": 1, "concurrency": 4, "objective": "balanced"})

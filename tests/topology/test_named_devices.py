@@ -12,6 +12,7 @@ from mesh.common import codec
 from mesh.daemon.network.device_entries import LISTED_BYTES, device_entries
 from mesh.daemon.network.site_entries import read_site
 from mesh.names.shapes import catalog_shape
+from tests.support.topology.meshes import mesh
 from topology import Plan, Site, Snapshot, partition
 from topology.errors import TopologyError
 from topology.hardware.data_sheets import data_sheet, data_sheets
@@ -22,6 +23,13 @@ from topology.hardware.interconnects import default_interconnect, named_intercon
 def plan_on(device: str, count: int, model: str, **constraints: int) -> Plan:
     devices = tuple(named_device(device, f"gpu{index}") for index in range(count))
     return partition(Snapshot((Site("a", "", devices, ggml_shards=True),), ()), catalog_shape(model), constraints)
+
+
+def test_the_soonest_first_token_is_planned_where_only_all_devices_of_a_site_form_a_quick_group():
+    large = Site("a", "", (named_device("RTX PRO 6000", "gpu0"),))
+    small = Site("b", "", tuple(named_device("RTX 3090", name) for name in ("gpu0", "gpu1")), local_bandwidth=25e9)
+    snapshot = mesh([large, small], {"a-b": 13})
+    assert partition(snapshot, catalog_shape("llama-3.1-8b"), {"objective": "first_token"}).sites == ("a",)
 
 
 @pytest.mark.parametrize(

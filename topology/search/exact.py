@@ -113,10 +113,10 @@ class Exact:
         """
         self._few, self._choices = True, {}
         run = self._run("prefill", np.add)
-        self._few, self._choices = False, {}
         by_size = {sum(state): state for state in sorted(run.totals, key=lambda s: (run.totals[s], s), reverse=True)}
-        even = (self._plan(run, run.path(state), even=True) for size, state in by_size.items() if size > 1)
-        return list(filter(None, even))
+        paths = [run.path(state) for size, state in by_size.items() if size > 1]  # among the groups that the pass had
+        self._few, self._choices = False, {}
+        return list(filter(None, (self._plan(run, path, even=True) for path in paths)))
 
     def _fewest_sites(self) -> list[Candidate]:
         def fewest(totals: dict[Vector, float]) -> list[Vector]:
@@ -133,11 +133,11 @@ class Exact:
         return self._plans(self._run("speed", np.add, limit_s=min_s), self._narrowest)
 
     def _cost(self) -> list[Candidate]:
-        """The plans that minimise price times the slowest stage's time, or latency if the devices are free."""
+        """The plans that minimise price times the slowest stage's time, or the latency if free devices are enough."""
         totals = self._run("speed", np.maximum).totals
         prices = {state: self._price(state) * total for state, total in totals.items()}
-        if not prices or min(prices.values()) == 0:
-            return self._latency()
+        if free := [state for state, price in prices.items() if not price]:
+            return self._plans(self._run("speed", np.add, within=tuple(map(max, zip(*free, strict=True)))), _near)
         ranked = sorted(prices, key=lambda state: (prices[state], state))[:4]
         found: list[Candidate] = []
         for state in ranked:

@@ -35,6 +35,10 @@ SLACKS: Final[dict[str, tuple[float, ...]]] = {
 #: Further slacks to try if those of the objective miss a limit.
 LIMITED_SLACKS: Final = (0.0, 0.01, 0.05, 0.1, 0.2, 0.4, 0.8, math.inf)
 
+#: The score of a free plan for each second that a token takes. It is far below any real price of a token, so that the
+#: ratio of two scores prefers a free plan to every priced one, and the faster of two free plans.
+_FREE_PER_S: Final = 1e-18
+
 Key = tuple[object, ...]
 
 
@@ -68,8 +72,8 @@ def value(candidate: Candidate, objective: str) -> float:
         return 1 / candidate.rate
     if objective == "first_token":
         return candidate.first_token_s
-    if objective == "cost" and candidate.price_per_hour > 0:
-        return candidate.price_per_token
+    if objective == "cost":
+        return candidate.price_per_token or _FREE_PER_S * candidate.token_s
     if objective == "balanced":
         return math.sqrt(candidate.token_s / candidate.rate)
     return candidate.token_s

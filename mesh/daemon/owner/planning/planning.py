@@ -306,7 +306,10 @@ class RingPlanner:
                 )
                 if terms.streams:  # spare room in the KV caches must not cost a move its gain
                     is_as_fast = (1 + found.predicted.gain) * (1 + NEARLY_BEST) >= 1 + quickest.predicted.gain
-                if is_as_fast and len(found.sites) <= max(len(quickest.sites), len(present.sites)):
+                is_dearer = found.objective == "cost" and (
+                    found.predicted.price_per_hour > quickest.predicted.price_per_hour
+                )
+                if is_as_fast and not is_dearer and len(found.sites) <= max(len(quickest.sites), len(present.sites)):
                     return smallest(resized(replace(found, elastic=present.elastic), size))
         return quickest
 
