@@ -144,7 +144,9 @@ def machines(tiny_gguf, tmp_path_factory):
     (folder / "models").mkdir()
     shutil.copy(tiny_gguf, folder / "models/far.gguf")
     (folder / "systemd-inhibit").write_text(f'#!/bin/sh\n: > "{folder}/$PPID.inhibits"\nexec cat\n')
-    (folder / "systemd-inhibit").chmod(0o700)
+    (folder / "loginctl").write_text("#!/bin/sh\n")
+    for program in "systemd-inhibit", "loginctl":
+        (folder / program).chmod(0o700)
     machines = Machines(folder)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PATH", str(folder), prepend=os.pathsep)

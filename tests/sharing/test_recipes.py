@@ -7,7 +7,15 @@ from mesh.cli.site.autostart import _inherited
 from mesh.cli.site.doctor_power import recipes
 from mesh.config import load
 from mesh.daemon.power import logind
-from mesh.daemon.power.inhibitor import AGAIN_S, LINGER_S, inhibit_while, inhibitor_command
+from mesh.daemon.power.inhibitor import (
+    AGAIN_S,
+    LINGER_S,
+    LOGINS_S,
+    hold_without_screens,
+    inhibit_while,
+    inhibitor_command,
+)
+from mesh.daemon.power.machine import described_logins
 
 
 @pytest.mark.parametrize(
@@ -64,7 +72,52 @@ async def test_the_idle_timer_is_held_off_during_work_and_a_little_longer(nurser
     nursery.start_soon(inhibit_while, lambda: 100 <= trio.current_time() <= 300, hold)
     await trio.sleep(1000)
     assert held == pytest.approx([100, 300 + LINGER_S], abs=2)
-    assert inhibitor_command("darwin", 7) == ("caffeinate", "-is", "-w", "7")
+
+
+def test_no_inhibitor_holds_up_a_persons_suspend():
+    assert inhibitor_command("darwin", 7) == ("caffeinate", "-i", "-w", "7")
+    assert [word for word in inhibitor_command("linux", 7) if word.startswith("--what")] == ["--what=idle"]
+
+
+@pytest.mark.parametrize(
+    ("session", "has_screen"),
+    [
+        ("Class=user Type=wayland Seat=seat0 IdleHint=yes", True),
+        ("Class=user Type=x11 Seat=", True),
+        ("Class=user Type=tty Seat=seat0 TTY=tty2", True),
+        ("Class=user Type=tty Seat= TTY=pts/0", False),
+        ("Class=user Type=x11 Seat=seat0 State=closing", False),
+        ("Class=greeter Type=wayland Seat=seat0", False),
+    ],
+)
+def test_a_desktop_or_a_console_has_a_screen_to_lock(session, has_screen):
+    assert logind.has_screen_login(session.replace(" ", "\n")) == has_screen
+
+
+async def test_the_idle_lock_is_not_held_while_a_screen_may_have_to_lock(autojump_clock):
+    held = []
+
+    async def logins():
+        now = trio.current_time()
+        return None if now >= 400 else "" if now < 100 or now >= 300 else "Class=user\nType=wayland"
+
+    async def hold():
+        held.append(trio.current_time())
+        try:
+            await trio.sleep_forever()
+        finally:
+            held.append(trio.current_time())
+
+    await hold_without_screens(logins, hold)
+    assert held == pytest.approx([0, 100, 300, 400], abs=LOGINS_S)
+
+
+@pytest.mark.parametrize(("script", "described"), [("exit 0", ""), ("exit 1", None), ("echo 7", "7\n")])
+async def test_a_logind_that_fails_is_not_taken_for_one_without_logins(tmp_path, monkeypatch, script, described):
+    (tmp_path / "loginctl").write_text(f"#!/bin/sh\n{script}\n")
+    (tmp_path / "loginctl").chmod(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert await described_logins() == described
 
 
 async def test_a_system_that_refuses_an_inhibitor_is_seldom_asked(nursery, autojump_clock):
@@ -73,7 +126,10 @@ async def test_a_system_that_refuses_an_inhibitor_is_seldom_asked(nursery, autoj
     async def refuse():
         asked.append(trio.current_time())
 
-    nursery.start_soon(inhibit_while, lambda: True, refuse)
+    async def no_logins():
+        return ""
+
+    nursery.start_soon(inhibit_while, lambda: True, lambda: hold_without_screens(no_logins, refuse))
     await trio.sleep(1.5 * AGAIN_S)
     assert len(asked) == 2
 

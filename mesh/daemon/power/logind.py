@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 LIST_SESSIONS: Final = ("loginctl", "list-sessions", "--no-legend")
-_PROPERTIES: Final = ("Id", "Class", "Type", "TTY", "State", "IdleHint")
+_PROPERTIES: Final = ("Id", "Class", "Type", "Seat", "TTY", "State", "IdleHint")
 _GRAPHICAL: Final = ("x11", "wayland", "mir")
 #: The method that says whether each verb of systemctl would work.
 _QUESTIONS: Final = {
@@ -35,13 +35,27 @@ def busy_login(described: str) -> str:
 
     The machine-wide `IdleHint` does not do: most login screens, and logins without a terminal, are never idle.
     """
-    for block in described.split("\n\n"):
-        session = dict(line.split("=", 1) for line in block.splitlines() if "=" in line)
+    for session in _logins(described):
         place = session["Type"] if session.get("Type") in _GRAPHICAL else session.get("TTY")
-        is_person = session.get("Class", "").startswith("user") and session.get("State") != "closing"
-        if place and is_person and session.get("IdleHint") == "no":
+        if place and session.get("IdleHint") == "no":
             return f"login {session.get('Id')} on {place}"
     return ""
+
+
+def has_screen_login(described: str) -> bool:
+    """Whether a login has a screen that may have to lock, by the output of `show_sessions`.
+
+    A text console counts, because a desktop that was started from one may keep its type.
+    """
+    return any(session.get("Seat") or session.get("Type") in _GRAPHICAL for session in _logins(described))
+
+
+def _logins(described: str) -> Iterator[dict[str, str]]:
+    """Yield the properties of each session of a person who has not logged out."""
+    for block in described.split("\n\n"):
+        session = dict(line.split("=", 1) for line in block.splitlines() if "=" in line)
+        if session.get("Class", "").startswith("user") and session.get("State") != "closing":
+            yield session
 
 
 def words_of(command: Sequence[str]) -> set[str]:

@@ -128,8 +128,7 @@ class LocalMachine:
             return "a terminal"
         if sys.platform == "darwin":
             return "" if await trio.to_thread.run_sync(_input_on_mac_s) < INPUT_S else None
-        command = logind.show_sessions(await _output_of(logind.LIST_SESSIONS))
-        return (logind.busy_login(await _output_of(command)) or None) if command else None
+        return logind.busy_login(await described_logins() or "") or None
 
     def read(self, name: str) -> bytes | None:
         """See `Machine.read`."""
@@ -148,14 +147,26 @@ class LocalMachine:
         await trio.to_thread.run_sync(write)
 
 
-async def _output_of(command: Sequence[str]) -> str:
-    """All that a command prints; empty if it cannot be run or does not end."""
+async def described_logins() -> str | None:
+    """What logind says of this machine's logins, as `logind.show_sessions` prints it; None if it does not answer."""
+    # Showing fails for a session that has ended since the list was made.
+    for _ in range(2):
+        if (listing := await _output_of(logind.LIST_SESSIONS)) is None:
+            return None
+        command = logind.show_sessions(listing)
+        if (described := await _output_of(command) if command else "") is not None:
+            return described
+    return None
+
+
+async def _output_of(command: Sequence[str]) -> str | None:
+    """All that a command prints; None if it cannot be run, fails or does not end."""
     with suppress(OSError), trio.move_on_after(ASK_S):
         done = await trio.run_process(
             list(command), capture_stdout=True, stderr=subprocess.DEVNULL, env=command_environment(), check=False
         )
-        return done.stdout.decode(errors="replace")
-    return ""
+        return None if done.returncode else done.stdout.decode(errors="replace")
+    return None
 
 
 async def _broadcast(host: str, netmask: str, packet: bytes) -> bool:
