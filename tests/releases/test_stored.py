@@ -236,10 +236,20 @@ def test_a_served_job_opens_and_is_written_as_it_was(old):
     assert within(read(old, f"ams/served/{job.id}.json"), json.loads(job.encode()))
 
 
+@releases_with("replicated")
+def test_a_served_job_keeps_its_replicas(old):
+    (job,) = JobFolder(old.root / "fra" / "served").load().served
+    assert {key: json.loads(json.dumps(getattr(job, key))) for key in old.replicated} == old.replicated
+    rings = [(ring.stages[0].rank0.site, ring.share) for ring in (job.plan, *job.plan.replicas)]
+    assert rings == [("ams", 0.5), ("fra", 0.5)]
+    assert within(read(old, f"fra/served/{job.id}.json"), json.loads(job.encode()))
+
+
 @releases_with("listing")
 def test_the_outline_of_a_model_of_the_hub_opens(old):
     outline = Outline.load(old.ams / "models" / "hub" / "toy")
-    assert (outline.name, json.loads(json.dumps(outline.listing))) == ("lab/toy", [*old.listing, False])  # not gated
+    listing = [*old.listing[:4], False]  # not gated, which releases before 0.5.0 did not store
+    assert (outline.name, json.loads(json.dumps(outline.listing))) == ("lab/toy", listing)
 
 
 @releases_with("options")

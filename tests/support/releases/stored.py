@@ -163,6 +163,22 @@ def served(root):
     return {"served": held}
 
 
+def replicated(root):
+    """The record that fra has of a job with two rings, one at each site."""
+    if (records := first_module("mesh.daemon.owner.restart.stored")) is None:
+        return {}
+    topology = first_module("topology")
+    snapshot = topology.Snapshot.from_dict(json.loads((root / "snapshot.json").read_text()))
+    plan = topology.partition(snapshot, topology.ModelSpec(**MODEL | {"layers": 2}), {"replicas": 2})
+    info = first_module("mesh.daemon.jobs.model").ModelInfo(plan.model, Path(), frozenset({2}), content="00ff")
+    held = {"id": "ba9876543210", "model": "toy", "strategy": "auto", "constraints": {"replicas": 2}, "owner": "fra"}
+    held |= {"submitter": "ada", "submissions": {"ada": 1}, "counter": 3, "successors": ("ams",)}
+    record = records.StoredJob(**held, plan=plan, info=info)
+    (root / "fra" / "served").mkdir()
+    (root / "fra" / "served" / f"{record.id}.json").write_bytes(record.encode())
+    return {"replicated": held}
+
+
 def outline(root):
     """What a site keeps of a model of the hub that has no files to fetch."""
     if (outlines := first_module("mesh.models.remote.outline")) is None:
@@ -267,7 +283,10 @@ def recording(root):
     return {}
 
 
-WRITERS = (cluster, peer, weights, training, plans, served, outline, settings, prefixes, marks, power, recording)
+WRITERS = (
+    *(cluster, peer, weights, training, plans, served, replicated),
+    *(outline, settings, prefixes, marks, power, recording),
+)
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as folder:
