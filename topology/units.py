@@ -58,6 +58,11 @@ def parse_rate(text: str) -> int:
     return max(1, count // 8) if bits else count
 
 
+def is_ambiguous_rate(text: str) -> bool:
+    """Whether `parse_rate` reads bytes where the writer may have meant bits, as in `100 mb/s`."""
+    return not _BITS.search(text.strip()) and not re.search(r"B(\s*/|ps)", text)
+
+
 def format_bytes(count: float) -> str:
     """Format a byte count in the largest unit that gives at least 1, with at most one decimal: 209715200 ->
     "200 MiB".

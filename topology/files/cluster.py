@@ -12,12 +12,12 @@ optional: the cost of layers on a device, the weights it holds, which links are 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, fields
 from functools import cache
 from typing import Annotated, Any, Final, Literal, NamedTuple
 
-from pydantic import BeforeValidator, Field
+from pydantic import BeforeValidator, Field, PrivateAttr
 
 from topology.errors import abridged
 from topology.files.devices import DeviceEntry, HeldEntry
@@ -37,10 +37,12 @@ from topology.files.quantities import (
     Amount,
     Period,
     Time,
+    rate_guess,
 )
 from topology.files.site_names import SiteNames
 from topology.files.sites import SiteEntry
 from topology.files.snapshot_keys import without_snapshot_keys
+from topology.locations.round_trips import location_guess
 from topology.scenario import SiteLine
 from topology.snapshot import Device, Link, Site, Snapshot
 from topology.versions import NewerDocument, check_version
@@ -50,6 +52,11 @@ MAX_SITES: Final = 10_000
 #: Bounds on what a few words expand to: each two sites with a location get links, and "256 x L4" is 256 devices.
 MAX_LOCATED_SITES: Final = 1_000
 MAX_COUNTED_DEVICES: Final = 10_000
+#: The keys whose text can be read in several ways, each with the function that says which way was taken.
+_GUESSED: Final[Mapping[str, Callable[[str], str]]] = {
+    **dict.fromkeys(("line", "down", "up", "bandwidth", "memory_bandwidth"), rate_guess),
+    "location": location_guess,
+}
 
 
 class ExpectEntry(Document):
@@ -75,6 +82,8 @@ class ClusterFile(Document):
     faults: Annotated[list[FaultEntry], BeforeValidator(as_list)] = Field(default_factory=list, max_length=MAX_FAULTS)
     expect: ExpectEntry | None = None
     duration: Period | None = Field(None, description="Of a drill; default: until some minutes after the last fault")
+    #: Sentences on the texts that can be read in several ways. The fields hold only their converted values.
+    _guesses: tuple[str, ...] = PrivateAttr(())
 
 
 class Cluster(NamedTuple):
@@ -149,7 +158,22 @@ def check_cluster(document: Any) -> ClusterFile:
         check_version(document, "cluster file")
     except NewerDocument as error:
         raise FormatError("version", str(error)) from None
-    return check(ClusterFile, without_snapshot_keys(document))
+    file = check(ClusterFile, without_snapshot_keys(document))
+    file._guesses = tuple(_text_guesses([document.get(key) for key in ("sites", "links", "faults")]))
+    return file
+
+
+def _text_guesses(part: Any) -> Iterator[str]:
+    """Yield a sentence, or an empty one, for each text of `_GUESSED` in a part of a valid document."""
+    if isinstance(part, list | tuple):
+        for item in part:
+            yield from _text_guesses(item)
+    elif isinstance(part, dict):
+        for key, value in part.items():
+            if isinstance(value, str) and key in _GUESSED:
+                yield _GUESSED[key](value)
+            elif isinstance(value, dict | list | tuple):
+                yield from _text_guesses(value)
 
 
 def cluster_of(file: ClusterFile) -> Cluster:
@@ -161,7 +185,9 @@ def cluster_of(file: ClusterFile) -> Cluster:
     names = SiteNames(sites, locations)
     lines = {site.name: SiteLine(site.line.down, site.line.up) for site in file.sites if site.line}
     links, assumptions, unconnected = read_links(file.links, names, locations, lines)
-    return Cluster(Snapshot(sites, links), names, lines, (*assumptions, *_interconnects(file.sites)), unconnected)
+    guesses = dict.fromkeys([*(device.guess() for site in file.sites for device in site.devices), *file._guesses])
+    assumptions = (*assumptions, *_interconnects(file.sites), *filter(None, guesses))
+    return Cluster(Snapshot(sites, links), names, lines, assumptions, unconnected)
 
 
 def _sites(entries: Sequence[SiteEntry]) -> tuple[Site, ...]:

@@ -31,6 +31,7 @@ from topology.files.quantities import (
     Rate,
     Size,
 )
+from topology.hardware.data_sheets import device_guess, is_device_name
 from topology.hardware.devices import named_device
 from topology.model import GGML
 from topology.network.nodes import (
@@ -44,10 +45,10 @@ from topology.network.nodes import (
 )
 from topology.snapshot import MAX_SITE_DEVICES, Decoding, Device, Held
 
-#: "2 x L4", "2x L4" and "L4 x 2".
+#: "2 x L4", "2x L4", "L4 x 2", and "L4:2" as SkyPilot and Slurm write it.
 _COUNTED: Final = (
     re.compile(r"(?P<count>-?[\d.,]+)\s*[xX*\u00d7](?![tT][xX]?$)\s*(?P<type>.+)"),
-    re.compile(r"(?P<type>.+?)(\s[xX]|[*\u00d7])\s*(?P<count>\d+)"),
+    re.compile(r"(?P<type>.+?)(\s[xX]|[*:\u00d7])\s*(?P<count>\d+)"),
 )
 #: The keys that `Device` does not take as they are.
 _CONVERTED: Final = {"name", "type", "count", "memory", "memory_bandwidth_bytes_per_s", "held", "decoding"}
@@ -122,7 +123,7 @@ class DeviceEntry(Document):
 
     def counted(self) -> tuple[int, str]:
         """How many devices the entry stands for, and their type without a count. Raises FormatError."""
-        for pattern in _COUNTED:
+        for pattern in () if is_device_name(self.type) else _COUNTED:
             if match := pattern.fullmatch(self.type.strip()):
                 if "count" in self.model_fields_set:
                     raise FormatError("count", f"{shown(self.type)} has a count already")
@@ -130,6 +131,11 @@ class DeviceEntry(Document):
                     raise FormatError("", f"the count must be from 1 to {MAX_SITE_DEVICES}, not {match['count']}")
                 return int(match["count"]), match["type"].strip()
         return self.count, self.type.strip()
+
+    def guess(self) -> str:
+        """A sentence on which device the entry's valid type is taken for; empty if it leaves no doubt."""
+        has_memory = self.memory is not None or self.memory_bytes is not None
+        return device_guess(self.counted()[1], has_memory=has_memory) if self.type else ""
 
     def device(self) -> Device:
         """Convert this cluster file entry to the planner's `Device`. Raises FormatError."""

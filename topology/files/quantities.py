@@ -15,7 +15,7 @@ from topology.files.document import QUOTED, mistake, shown
 from topology.network.nodes import MAX_SLOWDOWN
 from topology.network.paths import MAX_LINK_BANDWIDTH, MAX_LOSS, MAX_RTT_S
 from topology.snapshot import MAX_PRICE
-from topology.units import parse_bytes, parse_rate
+from topology.units import format_bit_rate, is_ambiguous_rate, parse_bytes, parse_rate
 
 #: The longest timeline, in seconds.
 MAX_DURATION_S: Final = 7 * 86400.0
@@ -34,7 +34,19 @@ _SECONDS: Final = {
 }
 _NUMBER: Final = r"(\d+(?:\.\d+)?|\.\d+)"
 _TIME_PART: Final = rf"{_NUMBER}\s*([^\W\d]+)\s*"
-_FREQUENCY: Final = rf"{_NUMBER}\s*(?:req|requests?)?\s*(?:/|per |every |an? |rp)\s*(.+)"
+_FREQUENCY: Final = rf"{_NUMBER}\s*(?:r|reqs?|requests?|query|queries|calls?)?\s*(?:/|per |every |an? |[rq]p)\s*(.+)"
+#: How providers spell rates out, and the short form of each.
+_RATE_WORDS: Final = (
+    (r"^up to\s+", ""),
+    (r"([kmgt])(?:ilo|ega|iga|era)bits?", r"\1bit"),
+    (r"([kmgt])(?:ilo|ega|iga|era)bytes?", r"\1B"),
+    (r"\s*(?:/|per )\s*second$", "/s"),
+    (r"gbe$|g(?:bit|b)?\s*ethernet$", "Gbit"),
+)
+#: "500/50 Mbit/s", "1 Gbit/s / 50 Mbit/s" and "500 Mbit/s down, 50 Mbit/s up".
+_TWO_RATES: Final = re.compile(
+    rf"{_NUMBER}\s*([a-z/]*?)\s*(?:/|down\s*[,/]?)\s*{_NUMBER}\s*([a-z/]+?)(?:\s+up)?", re.IGNORECASE
+)
 _LONGEST_TEXT: Final = 100
 
 
@@ -56,11 +68,37 @@ def _per_second(text: str) -> float:
     return float(match[1]) / period_s
 
 
+def _short_rate(text: str) -> str:
+    text = text.strip()
+    for words, short in _RATE_WORDS:
+        text = re.sub(words, short, text, flags=re.IGNORECASE)
+    return text
+
+
 def _rate(text: str) -> float:
+    text = _short_rate(text)
     # To network people "10G" and "1 Gb" are bits a second, and to others they are bytes.
     if not re.search(r"(/\s*s(ec)?|ps|bits?)\s*$", text, re.IGNORECASE):
         raise ValueError(text)
     return parse_rate(text)
+
+
+def down_and_up(value: Any) -> tuple[Any, Any]:
+    """Split a line's two rates, as in "500/50 Mbit/s". Any other value stands for both."""
+    if isinstance(value, str) and len(value) <= _LONGEST_TEXT and (both := _TWO_RATES.fullmatch(_short_rate(value))):
+        return f"{both[1]} {both[2] or both[4]}", f"{both[3]} {both[4]}"
+    return value, value
+
+
+def rate_guess(text: str) -> str:
+    """A sentence on how a valid rate, or a line's two, are read; empty if there is only one way."""
+    down, up = down_and_up(text)
+    is_ambiguous = any(is_ambiguous_rate(_short_rate(rate)) for rate in (down, up))
+    if not (is_ambiguous or (down != up and "down" not in text.casefold()) or "up to" in text.casefold()):
+        return ""
+    down_text, up_text = format_bit_rate(_rate(down)), format_bit_rate(_rate(up))
+    meaning = down_text if down == up else f"{down_text} down and {up_text} up"
+    return f"{text!r} is {meaning}" + (", because it counts bytes: write bit for bits" if is_ambiguous else "")
 
 
 def _parsed(parse: Callable[[str], float], value: Any, expected: str) -> float:

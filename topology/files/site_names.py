@@ -24,7 +24,7 @@ class SiteNames:
             if site.region:
                 self._regions.setdefault(site.region, set()).add(site.name)
         for name, location in (locations or {}).items():
-            for region in (location.name, location.place):
+            for region in filter(None, (location.name, location.place, location.zone)):
                 self._regions.setdefault(region, set()).add(name)
 
     def site(self, name: str, place: str) -> str:
@@ -39,8 +39,8 @@ class SiteNames:
             return {name}
         if name in self._regions:
             return self._regions[name]
-        if (location := find_location(name)) is not None:
-            return self._regions.get(location.name, set())
+        if (location := find_location(name)) and (there := self._regions.get(location.zone or location.name)):
+            return there
         return {site for region, sites in self._regions.items() if in_regions(region, [name]) for site in sites}
 
     def expand(self, names: Iterable[str], place: str) -> tuple[str, ...]:

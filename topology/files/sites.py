@@ -20,6 +20,7 @@ from topology.files.quantities import (
     NetworkRate,
     Price,
     Size,
+    down_and_up,
     read_bandwidth,
     read_size,
 )
@@ -75,8 +76,10 @@ class LineEntry(Document):
 def _line_table(value: Any) -> Any:
     if isinstance(value, dict):
         return value
-    read_bandwidth(value)  # here, so that an error names the key that the file has
-    return {"down": value, "up": value}
+    down, up = down_and_up(value)
+    for rate in down, up:
+        read_bandwidth(rate)  # here, so that an error names the key that the file has
+    return {"down": down, "up": up}
 
 
 def _disk_table(value: Any) -> Any:

@@ -17,7 +17,12 @@ from topology.units import format_bytes
 #: Words that tell no two devices apart.
 _BRANDS: Final = re.compile(
     r"(?<![a-z])(?:nvidia|geforce|tesla|rtx|amd|radeon|instinct|rx|intel|arc|apple|google|cloud|tpu|gpu|generation"
-    r"|macbook(?:\W*(?:pro|air))?|mac|studio|mini|cuda|rocm|metal)(?![a-z])"
+    r"|macbook(?:\W*(?:pro|air))?|mac|studio|mini|cuda|rocm|metal|blackwell)(?![a-z])"
+)
+#: What drivers and clouds add to a name. "Laptop" and "MIG" are not among it, because those are other devices.
+_ADDITIONS: Final = re.compile(
+    r"^gpu \d+:|\((?:r|tm|(?:uuid:|radv|rev|dg2|bmg)[^)]*)\)|\bw/.*"
+    r"|(?<![a-z])(?:graphics|edition|accelerator|tensor core|dual slot|oam|vf|vws|(?:pod)?slice|mac pro|imac)(?![a-z])"
 )
 _SIZE: Final = re.compile(r"(?<![a-z0-9.])(\d{1,4})[ _-]?(?:gi?b|g)(?![a-z])")
 _VULKAN: Final = "vulkan"
@@ -39,6 +44,7 @@ class DataSheet:
     link: str
     memory: str = ""
     aliases: Sequence[str] = ()
+    form: str = ""
 
 
 @cache
@@ -57,12 +63,11 @@ def data_sheet(text: str) -> DataSheet:
     Raises TopologyError, with the nearest name or the sizes that exist.
     """
     written = text[:_LONGEST_NAME].casefold()
-    size = _SIZE.search(written)
-    key = _key(_SIZE.sub(" ", written, count=1).replace(_VULKAN, " "))
+    key, stated_gb = _key_and_gb(text)
     if key not in _by_key():
         raise TopologyError(f"no device is named {text[:_LONGEST_NAME]!r}: {_hint(key)}")
     variants = _by_key()[key]
-    gb = int(size[1]) if size else variants[0].gb[0]
+    gb = variants[0].gb[0] if stated_gb is None else stated_gb
     sheet = next((variant for variant in variants if gb in variant.gb), None)
     if sheet is None:
         sizes = sorted(sold for variant in variants for sold in variant.gb)
@@ -71,6 +76,35 @@ def data_sheet(text: str) -> DataSheet:
     if _VULKAN in written and sheet.kind in ("mps", "tpu"):
         raise TopologyError(f"{sheet.name} does not compute with Vulkan: leave that word out")
     return replace(sheet, gb=(gb,), kind=_VULKAN if _VULKAN in written else sheet.kind)
+
+
+def is_device_name(text: str) -> bool:
+    """Whether the table has a device of this name, with whatever memory."""
+    return _key_and_gb(text)[0] in _by_key()
+
+
+def device_guess(text: str, *, has_memory: bool = False) -> str:
+    """A sentence on which device a name is taken for, if several go by it; else empty. Raises TopologyError.
+
+    With `has_memory`, the size of its memory is stated beside the name.
+    """
+    sheet = data_sheet(text)
+    key, stated_gb = _key_and_gb(text)
+    other_gb = sorted({gb for variant in _by_key()[key] for gb in variant.gb} - {*sheet.gb})
+    form = f" {sheet.form}" if sheet.form and key == _key(sheet.name) else ""
+    if other_gb and stated_gb is None and not has_memory:
+        others = " or ".join(f"{gb}GB" for gb in other_gb)
+        return f"{text!r} is the {sheet.name}{form} with {format_bytes(sheet.gb[0] * 2**30)}, unless you add {others}"
+    return f"{text!r} is the {sheet.name}{form}" if form else ""
+
+
+def _key_and_gb(text: str) -> tuple[str, int | None]:
+    """The key under which the table has a name, and the size of memory that the name states."""
+    written = text[:_LONGEST_NAME].casefold()
+    size = _SIZE.search(written)
+    name = _SIZE.sub(" ", written, count=1).replace(_VULKAN, " ")
+    key = _key(name) if _key(name) in _by_key() else _key(_ADDITIONS.sub(" ", name))
+    return key, int(size[1]) if size else None
 
 
 def _key(name: str) -> str:

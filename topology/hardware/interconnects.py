@@ -81,4 +81,4 @@ def default_interconnect(devices: Sequence[str]) -> Interconnect:
 
 def _key(name: str) -> str:
     joined = re.sub(r"[\s_-]|\.0|gen|x16", "", name.casefold())
-    return re.sub(r"g(?:bit/s|bps|bit|b)?ethernet", "gbe", joined)
+    return re.sub(r"g(?:bit/s|bps|(?:iga)?bit|b)?ethernet", "gbe", joined)

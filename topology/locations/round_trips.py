@@ -1,7 +1,7 @@
 """The round trip between two locations, from the published figures in `regions.toml`.
 
 A *place* is a city or an area with data centres. A *location* is the name of a place, or of a region of AWS, Azure or
-Google Cloud there.
+Google Cloud there, or of a zone of that region.
 
 1. Two locations in one place are `SAME_PLACE_MS` apart, as the zones of a region are at most.
 2. Two Azure regions get Azure's figure. Other pairs get AWS's figure for their places, or else Azure's, because the
@@ -15,7 +15,9 @@ Example: no table has Ohio (us-east-2). It lies 485 km or 10 ms from Virginia, w
 from __future__ import annotations
 
 import math
+import re
 import tomllib
+import unicodedata
 from functools import cache
 from importlib.resources import files
 from typing import Any, Final, NamedTuple
@@ -26,6 +28,14 @@ SAME_PLACE_MS: Final = 2.0
 #: Light in fibre needs 0.01 ms for a kilometre and back, and routes over land are about twice as long as the distance.
 MS_PER_KM: Final = 0.02
 _EARTH_RADIUS_KM: Final = 6371.0
+#: A zone of AWS, "us-east-1a", or of Google Cloud, "us-east1-b".
+_ZONE: Final = re.compile(r"(.+-\d+)[a-z]|(.+[a-z]\d+)-[a-z]")
+#: "Europe (Frankfurt)" at AWS, "(Europe) West Europe" at Azure, and "europe-west3 (Frankfurt)" at Google Cloud.
+_LABEL: Final = re.compile(r"([^()]*)\(([^()]*)\)([^()]*)")
+#: The areas of AWS's labels.
+_AWS_AREA: Final = re.compile(
+    r"us-(east|west)|europe|eu|asia-pacific|canada(-west)?|mexico|south-america|middle-east|israel|africa"
+)
 
 
 class Location(NamedTuple):
@@ -34,6 +44,7 @@ class Location(NamedTuple):
     name: str
     place: str
     provider: str = ""
+    zone: str = ""
 
 
 class RoundTrip(NamedTuple):
@@ -44,10 +55,42 @@ class RoundTrip(NamedTuple):
 
 
 def find_location(text: str) -> Location | None:
-    """Look up a location in any case, also as a portal shows it ("West Europe"). Returns None for an unknown one."""
-    words = text.casefold().replace("_", " ").split()
+    """Look up a location in any case, also as a portal shows it ("West Europe"). Returns None for an unknown one.
+
+    Of "Frankfurt, Germany" only the part before the comma counts.
+    """
+    name = text.partition(",")[0]
+    if (label := _LABEL.fullmatch(name)) is None:
+        return _named(name)
+    before, within, after = label.groups()
+    if not after.strip() and _AWS_AREA.fullmatch("-".join(_words(before))):
+        if (inner := _named(within)) is not None:
+            return _locations().get(_data()["places"][inner.place].get("aws"), inner)
+        return _locations().get(_data()["aws_labels"].get("-".join(_words(f"{before} {within}"))))
+    return _named(after) or _named(before)
+
+
+def location_guess(text: str) -> str:
+    """A sentence on which place a name is taken for, if a part of it was passed over; else empty."""
+    if "," not in text or (location := find_location(text)) is None:
+        return ""
+    latitude, longitude = coordinates(location.place)
+    return f"{text!r} is {location.place}, at latitude {latitude:g} and longitude {longitude:g}"
+
+
+def _words(text: str) -> list[str]:
+    """The words of a name in lower case, without accents and full stops."""
+    letters = (each for each in unicodedata.normalize("NFKD", text.casefold()) if not unicodedata.combining(each))
+    return re.sub(r"[_.]", " ", "".join(letters)).split()
+
+
+def _named(text: str) -> Location | None:
+    words = _words(text)
+    name = "-".join(words)
+    if (zone := _ZONE.fullmatch(name)) and (region := _locations().get(zone[1] or zone[2])):
+        return region._replace(zone=name)
     # Hyphens matter: us-east-1 is in Virginia, and us-east1 in South Carolina.
-    return _locations().get("-".join(words)) or _locations().get("".join(words))
+    return _locations().get(_data()["other_names"].get(name, name)) or _locations().get("".join(words))
 
 
 def location_hint(text: str) -> str:
