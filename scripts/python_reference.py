@@ -40,7 +40,10 @@ _LEADING: Final = {
         "Collectives": "collectives.ranks.Group",
         "Backends": "Fabric Listener Pipe Buffer",
     },
-    "simulations": {"Drills": "read_scenario build_scenario run_drill DrillReport"},
+    "simulations": {
+        "Drills": "read_scenario build_scenario run_drill DrillReport",
+        "Sweeps": "run_sweep SweepReport SweepRow SingleLoss",
+    },
 }
 #: By package, the module with the types of the dictionaries that its calls return.
 _DICTIONARIES: Final = {

@@ -16,6 +16,9 @@ class SpareOutlook(NamedTuple):
 
     stall_s: float
     needs: Sequence[str]
+    #: The sites that `needs` names: those that have to set `spare_weights`, and those whose disks are too small.
+    unwilling: Sequence[str] = ()
+    cramped: Sequence[str] = ()
 
 
 def spare_outlook(snapshot: Snapshot, loss: Aftermath, fate: Fate) -> SpareOutlook | None:
@@ -39,10 +42,10 @@ def spare_outlook(snapshot: Snapshot, loss: Aftermath, fate: Fate) -> SpareOutlo
     scope, _ = spare_scope(facts)
     if scope is SpareScope.NONE or (scope is SpareScope.RING and not job.sites.issuperset(lacking)):
         needs.append("spare_weights = true in the job's constraints")
-    if sites := sorted(involved & unwilling):
-        needs.append(f"spare_weights = true at {', '.join(sites)}")
-    if sites := sorted(name for name, size in lacking.items() if size > disks[name].spare_room_bytes):
-        needs.append(f"a larger disk at {', '.join(sites)}")
+    if to_share := sorted(involved & unwilling):
+        needs.append(f"spare_weights = true at {', '.join(to_share)}")
+    if cramped := sorted(name for name, size in lacking.items() if size > disks[name].spare_room_bytes):
+        needs.append(f"a larger disk at {', '.join(cramped)}")
     copied = with_layers(snapshot, model, layers_by_site(fate.plan))
     then = aftermath(copied, [other.job for other in loss.fates], loss.lost).fates[loss.fates.index(fate)]
-    return SpareOutlook(then.stall_s, needs) if then.stall_s < fate.stall_s else None
+    return SpareOutlook(then.stall_s, needs, to_share, cramped) if then.stall_s < fate.stall_s else None

@@ -6,25 +6,29 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from rich.console import Console
+from rich.console import Console, Group
+from rich.live import Live
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.text import Text
 
 from mesh.cli.frame import note
 from mesh.cli.progress import LINE_S
-from mesh.cli.tables import say
+from mesh.cli.tables import say, table
 from mesh.errors import ConfigError
 from mesh.scenarios import read_scenario
 from simulations.peers.records.output import lines_to
 from simulations.processes import ending_on_signals
-from simulations.rehearsal.page import page
+from simulations.rehearsal.page import page, sweep_page
 from simulations.rehearsal.report import DrillReport, report_of
 from simulations.rehearsal.run import run_drill
+from simulations.rehearsal.sweep import SweepProgress, run_sweep
+from simulations.rehearsal.sweep_report import HEAD, cells, lines_above, lines_below
 from simulations.rehearsal.words import counted, figure
 from topology import ConstraintError, Constraints
 from topology.scenario import MeshScenario, Metric
@@ -40,15 +44,19 @@ def run(
     quiet: bool,
     html: Path | None,
     record: Path | None,
+    sweep: bool = False,
 ) -> dict[str, Any]:
     """Run a scenario file once for each seed, print the reports unless `quiet`, and return their JSON document.
 
     `constraints` override those of all jobs. With `real`, peers on this machine play the timeline, and then their mesh
-    is simulated for comparison. Raises ConfigError, and the errors of `run_drill`.
+    is simulated for comparison. With `sweep`, every single loss runs with the first seed instead. Raises ConfigError,
+    and the errors of `run_drill`.
     """
     scenario = _constrained(read_scenario(path), constraints)
     for option, output in ("--html", html), ("--record", record):
         _check_output(option, output, path)
+    if sweep:
+        return _sweep(scenario, seeds[0], quiet=quiet, html=html)
     reports, documents = [], []
     for seed in seeds:
         twin = None
@@ -70,6 +78,19 @@ def run(
         with lines_to(html, "--html") as write:
             write(page(reports))
     return {"simulated": not real, "passed": not failed, "runs": documents}
+
+
+def _sweep(scenario: MeshScenario, seed: int, *, quiet: bool, html: Path | None) -> dict[str, Any]:
+    with ending_on_signals(), _progress_of_rows(quiet=quiet) as progress:
+        sweep = run_sweep(scenario, seed=seed, progress=progress)
+    if not quiet:
+        _say(lines_above(sweep))
+        table(list(HEAD), [list(cells(row)) for row in sweep.rows], right=range(1, 4))
+        _say(lines_below(sweep))
+    if html is not None:
+        with lines_to(html, "--html") as write:
+            write(sweep_page(sweep))
+    return dict(sweep.to_dict())
 
 
 def _run_on_real_peers(scenario: MeshScenario, progress: Callable[[str], None], *, loopback: bool) -> DrillReport:
@@ -104,13 +125,35 @@ def _check_output(option: str, output: Path | None, scenario_file: Path) -> None
 def _show(report: DrillReport, twin: DrillReport | None, *, is_first: bool) -> None:
     """Print a report, and beside a real one the figures of its simulated `twin`."""
     text = str(report) if is_first else f"\n{replace(report, assumptions=())}"
-    for line in text.split("\n"):
-        say(line, indent=17 if line.lstrip().startswith("+") else len(line) - len(line.lstrip()) + 2)
+    _say(text.split("\n"))
     if twin is not None:
         say("\nThe same sites, simulated with their measured speeds:")
         for metric in Metric.LONGEST_PAUSE, Metric.TOKENS_PER_S:
             real, simulated = (figure(metric, each.metrics[metric]) for each in (report, twin))
             say(f"      {metric}: {real} real, {simulated} simulated")
+
+
+def _say(lines: Iterable[str]) -> None:
+    for line in lines:
+        say(line, indent=17 if line.lstrip().startswith("+") else len(line) - len(line.lstrip()) + 2)
+
+
+@contextmanager
+def _progress_of_rows(*, quiet: bool) -> Iterator[SweepProgress]:
+    """As `_progress`, for a sweep. A terminal gets a bar, with a line for each running row below it."""
+    if not sys.stderr.isatty():
+        with _progress(quiet=quiet) as show:
+            yield lambda done, total, lines: show(f"{done} of {total} losses done" if total else lines[0])
+        return
+    bar = Progress(TextColumn("losses"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
+    task = bar.add_task("", total=None)
+    with Live(bar, console=Console(stderr=True), transient=True) as live:
+
+        def draw(done: int, total: int, lines: Sequence[str]) -> None:
+            bar.update(task, completed=done, total=total or None)
+            live.update(Group(bar, *(Text(f"  {line}") for line in lines)))
+
+        yield draw
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""The types of the plain dictionaries that `DrillReport.to_dict` returns."""
+"""The types of the plain dictionaries that `DrillReport.to_dict` and `SweepReport.to_dict` return."""
 
 from collections.abc import Sequence
 
@@ -22,6 +22,7 @@ class JobImpactDict(TypedDict):
     tokens_per_s_before: float | None
     tokens_per_s_during: float | None
     tokens_per_s_after: float | None
+    pauses_s: dict[str, float]
 
 
 class FaultOutcomeDict(TypedDict):
@@ -48,6 +49,15 @@ class ExpectationVerdictDict(TypedDict):
     advice: Sequence[str]
 
 
+class ViolationDict(TypedDict):
+    """The fields of `simulations.rehearsal.observations.Violation`."""
+
+    check: str
+    at_s: float
+    what: str
+    known_as: str
+
+
 class DrillReportDict(TypedDict):
     """The result of `DrillReport.to_dict`. `DrillReport` explains the keys."""
 
@@ -63,3 +73,42 @@ class DrillReportDict(TypedDict):
     requests: int
     #: The length of the scenario.
     duration_s: float
+    violations: list[ViolationDict]
+
+
+class SingleLossDict(TypedDict):
+    """The fields of `simulations.rehearsal.single_losses.SingleLoss`."""
+
+    target: str
+    kind: str
+    sites: Sequence[str]
+    also: Sequence[str]
+    roles: Sequence[str]
+
+
+class SweepRowDict(TypedDict):
+    """The fields and the figures of `simulations.rehearsal.sweep_report.SweepRow`."""
+
+    loss: SingleLossDict
+    passed: bool
+    pause_s: float | None
+    failed_requests: int
+    tokens_per_s: float | None
+    left_out: int
+    left_out_at: list[str]
+    has_clients: bool
+    report: DrillReportDict
+
+
+class SweepReportDict(TypedDict):
+    """The result of `SweepReport.to_dict`. `SweepReport` explains the keys."""
+
+    simulated: bool
+    passed: bool
+    seed: int
+    #: When each loss begins.
+    at_s: float
+    #: How long each loss lasts; None if it does not end.
+    for_s: float | None
+    rows: list[SweepRowDict]
+    assumptions: list[str]

@@ -1,8 +1,8 @@
 """The figures of a drill, computed from its observations. Pure.
 
 A *pause* is a time in which a user waits for a token that is due. That is any gap between two tokens of an answer, and
-any time in which a job with open requests sends no token at all. A prompt's prefill is no pause: a first token is due
-only after the shortest time that any prompt of its length took.
+any time in which a load with open requests gets no token at all, whatever other loads get. A prompt's prefill is no
+pause: a first token is due only after the shortest time that any prompt of its length took at its job.
 
 The *rate* is the median of the answers' tokens/s, without their first tokens.
 """
@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, pairwise
 from typing import NamedTuple
 
@@ -24,9 +24,10 @@ from topology.snapshot import Snapshot
 
 
 class TokenPause(NamedTuple):
-    """A pause of the job named `job`."""
+    """A pause of the job named `job`, for the scenario's load with the index `load`."""
 
     job: str
+    load: int
     began_s: float
     ended_s: float
 
@@ -38,31 +39,36 @@ class TokenPause(NamedTuple):
 
 def pauses(seen: Observations) -> Iterator[TokenPause]:
     """Yield all pauses of a run, however short, in no order."""
-    by_job: dict[str, list[ObservedRequest]] = defaultdict(list)
+    by_load: dict[tuple[str, int], list[ObservedRequest]] = defaultdict(list)
+    prefill_s: dict[tuple[str, int], float] = {}
     for request in seen.requests:
-        by_job[request.job].append(request)
+        by_load[request.job, request.load].append(request)
         moments = [*request.tokens_s, end_s(request, seen)] if has_failed(request) else request.tokens_s
-        yield from (TokenPause(request.job, *gap) for gap in pairwise(moments))
-    for job, requests in by_job.items():
-        yield from _silences(job, requests, seen)
+        yield from (TokenPause(request.job, request.load, *gap) for gap in pairwise(moments))
+        if request.tokens_s:
+            alike = request.job, request.prompt_tokens
+            prefill_s[alike] = min(prefill_s.get(alike, math.inf), first_token_s(request, seen))
+    for requests in by_load.values():
+        yield from _silences(requests, prefill_s, seen)
 
 
-def _silences(job: str, requests: Sequence[ObservedRequest], seen: Observations) -> Iterator[TokenPause]:
-    """Yield the times from a first token that is due, or a request that fails, until the job's next token."""
-    prefill_s: dict[int, float] = defaultdict(lambda: math.inf)
-    for request in (request for request in requests if request.tokens_s):
-        prefill_s[request.prompt_tokens] = min(prefill_s[request.prompt_tokens], request.tokens_s[0] - request.began_s)
+def _silences(
+    requests: Sequence[ObservedRequest], prefill_s: Mapping[tuple[str, int], float], seen: Observations
+) -> Iterator[TokenPause]:
+    """Yield the times from a first token that is due, or a request that fails, until the next token of their load."""
     tokens_s = sorted(at_s for request in requests for at_s in request.tokens_s)
     for request in requests:
-        due_s = min(request.began_s + prefill_s.get(request.prompt_tokens, 0.0), end_s(request, seen))
+        due_s = min(request.began_s + prefill_s.get((request.job, request.prompt_tokens), 0.0), end_s(request, seen))
         if has_failed(request) and request.tokens_s:
             due_s = request.tokens_s[-1]
         later = bisect_right(tokens_s, due_s)
         if has_failed(request):
-            # Its user goes on waiting until the job answers anybody.
-            yield TokenPause(job, due_s, tokens_s[later] if later < len(tokens_s) else seen.ended_s)
+            # Its user goes on waiting until the load gets an answer.
+            yield TokenPause(
+                request.job, request.load, due_s, tokens_s[later] if later < len(tokens_s) else seen.ended_s
+            )
         elif request.tokens_s and request.tokens_s[0] > due_s:
-            yield TokenPause(job, due_s, tokens_s[later])
+            yield TokenPause(request.job, request.load, due_s, tokens_s[later])
 
 
 def has_failed(request: ObservedRequest) -> bool:
@@ -80,6 +86,11 @@ def first_token_s(request: ObservedRequest, seen: Observations) -> float:
     return (request.tokens_s[0] if request.tokens_s else end_s(request, seen)) - request.began_s
 
 
+def open_at(requests: Iterable[ObservedRequest], seen: Observations, at_s: float) -> int:
+    """How many of these requests were open at a time."""
+    return sum(request.began_s <= at_s <= end_s(request, seen) for request in requests)
+
+
 def rate(requests: Iterable[ObservedRequest], from_s: float = 0.0, until_s: float = math.inf) -> float | None:
     """The rate of the tokens between two times; None if no answer got two tokens then."""
     rates: list[tuple[float, int]] = []
@@ -87,7 +98,7 @@ def rate(requests: Iterable[ObservedRequest], from_s: float = 0.0, until_s: floa
         first, end = bisect_left(request.tokens_s, from_s), bisect_right(request.tokens_s, until_s)
         if end > first and (seconds := request.tokens_s[end - 1] - request.tokens_s[first]):
             rates.append(((end - 1 - first) / seconds, request.count))
-    return _percentile(rates, 50)
+    return percentile(rates, 50)
 
 
 def jobs_at(seen: Observations, at_s: float) -> dict[str, ObservedJob]:
@@ -97,6 +108,11 @@ def jobs_at(seen: Observations, at_s: float) -> dict[str, ObservedJob]:
         if job.at_s < at_s or job.job not in jobs:
             jobs[job.job] = job
     return jobs
+
+
+def history(records: Iterable[ObservedJob], job: str) -> list[ObservedJob]:
+    """The records of one job."""
+    return [record for record in records if record.job == job]
 
 
 def price_per_hour(snapshot: Snapshot, plans: Iterable[Plan]) -> float:
@@ -125,14 +141,14 @@ def metrics(snapshot: Snapshot, seen: Observations) -> dict[Metric, float | None
     return {
         Metric.FAILED_REQUESTS: sum(map(has_failed, seen.requests)),
         Metric.LONGEST_PAUSE: max((pause.seconds for pause in pauses(seen)), default=0.0 if waits_s else None),
-        Metric.FIRST_TOKEN_P50: _percentile(waits_s, 50),
-        Metric.FIRST_TOKEN_P95: _percentile(waits_s, 95),
+        Metric.FIRST_TOKEN_P50: percentile(waits_s, 50),
+        Metric.FIRST_TOKEN_P95: percentile(waits_s, 95),
         Metric.TOKENS_PER_S: rate(seen.requests),
         Metric.COST_PER_HOUR: cost(snapshot, seen, 0.0, seen.ended_s) * 3600 / seen.ended_s,
     }
 
 
-def _percentile(counted: Sequence[tuple[float, int]], percent: int) -> float | None:
+def percentile(counted: Sequence[tuple[float, int]], percent: int) -> float | None:
     """A percentile by the nearest rank, of values that each have a count; None if there are none."""
     ordered = sorted(counted)
     ranks = list(accumulate(count for _, count in ordered))

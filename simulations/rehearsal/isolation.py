@@ -8,8 +8,8 @@ from __future__ import annotations
 import os
 import resource
 import signal
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
@@ -26,14 +26,21 @@ def simulate_apart(
     scenario: MeshScenario, seed: int, progress: Callable[[str], None], record: Path | None
 ) -> Observations:
     """Run `simulations.rehearsal.virtual.simulate` in a new process. Raises its errors, or DrillError if it dies."""
+    with simulation(scenario, seed, record) as channel:
+        while not isinstance(answer := channel.receive(), Observations):
+            progress(answer)
+    return answer
+
+
+@contextmanager
+def simulation(scenario: MeshScenario, seed: int, record: Path | None = None) -> Iterator[Channel]:
+    """Start a simulation, whose channel gives lines of progress and then the `Observations`. The block ends it."""
     # Settings of a running mesh, such as MESH_TOKEN, are not for simulated clients.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("MESH_")}
     with TemporaryDirectory(prefix="isthmus-drill-") as folder:
         environment |= {"PYTHONHASHSEED": "0", "TMPDIR": folder}
         with child_process(_simulate, scenario, seed, record, environment=environment) as channel:
-            while not isinstance(answer := channel.receive(), Observations):
-                progress(answer)
-    return answer
+            yield channel
 
 
 def _simulate(channel: Channel, scenario: MeshScenario, seed: int, record: Path | None) -> Observations:

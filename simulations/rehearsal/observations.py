@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from topology.plan import Plan
+from mesh.protocol.job_states import JobState
+from topology.plan import Plan, Replica
+
+#: The state of a job whose owner is lost or frozen, until a peer has the job again.
+OWNERLESS: Final = "without an owner"
 
 
 @dataclass
@@ -28,17 +32,37 @@ class ObservedRequest:
 
 
 class ObservedJob(NamedTuple):
-    """A job from `at_s` until its next change of state, owner or placement."""
+    """A job from `at_s` until its next record."""
 
     at_s: float
     job: str
     owner: str
-    #: One of `mesh.protocol.job_states`, and the owner's explanation.
+    #: One of `mesh.protocol.job_states` or `OWNERLESS`, and the owner's explanation.
     state: str
     detail: str
     plan: Plan | None
     #: The sites of a replica that answers while the main ring does not.
     covered_by: tuple[str, ...] = ()
+    #: The replicas that answer. None on real peers, whose status does not say so.
+    ready_replicas: tuple[Replica, ...] | None = None
+    #: The standbys that have loaded, as `site/device`.
+    ready_standbys: tuple[str, ...] = ()
+    #: The sites that receive weights for the main ring, and those whose workers load them.
+    fetching_at: tuple[str, ...] = ()
+    loading_at: tuple[str, ...] = ()
+    #: The sites that relay between its stages, or between its owner and its workers.
+    relays: tuple[str, ...] = ()
+
+    @property
+    def serves(self) -> bool:
+        """Whether its owner has a ring that is ready."""
+        return self.state == JobState.READY or bool(self.covered_by)
+
+    @property
+    def sites(self) -> set[str]:
+        """Its owner, its relays, and every site where its plan holds memory."""
+        used = (key.partition("/")[0] for key in (self.plan.memory_bytes if self.plan else ()))
+        return {self.owner, *self.relays, *used}
 
 
 class ObservedMember(NamedTuple):
@@ -61,13 +85,18 @@ class ObservedTransfer(NamedTuple):
 
 
 class Violation(NamedTuple):
-    """A promise of the product that a simulated run has broken."""
+    """A rule that Isthmus should keep in any run, and has broken in a simulated one.
 
-    #: The name of the invariant.
+    Attributes:
+        check: The name of the invariant.
+        at_s: When it was noticed, in seconds of the timeline.
+        what: What happened.
+        known_as: If not empty, a short sentence that names the known fault of Isthmus behind it.
+    """
+
     check: str
     at_s: float
     what: str
-    #: If not empty, a short sentence that names the known fault of the product behind it.
     known_as: str = ""
 
 
@@ -83,3 +112,5 @@ class Observations:
     #: The start and the end of each stretch of quiet time that a simulation has skipped.
     skipped: list[tuple[float, float]] = field(default_factory=list)
     violations: list[Violation] = field(default_factory=list)
+    #: The jobs at their further owners, while each side of a cut has one.
+    rivals: list[ObservedJob] = field(default_factory=list)

@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import zip_longest
 from typing import Final
 
 from mesh.protocol.job_states import WAITING, JobState
 from simulations.rehearsal import figures
 from simulations.rehearsal.figures import TokenPause
-from simulations.rehearsal.observations import Observations, ObservedJob, ObservedTransfer
-from simulations.rehearsal.words import described, listed, placement
+from simulations.rehearsal.observations import OWNERLESS, Observations, ObservedJob, ObservedTransfer
+from simulations.rehearsal.words import counted, described, listed, serving
+from topology.plan import Plan
 from topology.scenario import MeshScenario, TimedFault
 from topology.units import format_bytes
 
@@ -46,11 +48,12 @@ class JobImpact:
 
     Attributes:
         job: The job's name.
-        pause_s: The longest wait for a token that was due.
+        pause_s: The longest wait of any of its loads for a token that was due.
         failed_requests: The requests that ended with an error, or never.
         tokens_per_s_before: The median rate of an answer before the fault; None if there was no answer.
         tokens_per_s_during: The same from the end of the pause until the end of the fault.
         tokens_per_s_after: The same after the fault, once the job has moved back if it does.
+        pauses_s: The longest pause of the loads at each site.
     """
 
     job: str
@@ -59,6 +62,7 @@ class JobImpact:
     tokens_per_s_before: float | None
     tokens_per_s_during: float | None
     tokens_per_s_after: float | None
+    pauses_s: Mapping[str, float] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True)
@@ -93,7 +97,8 @@ class FaultOutcome:
 
 def timeline(seen: Observations) -> list[TimelineEvent]:
     """All changes of jobs, and the ends of all transfers, in order."""
-    return sorted([*_job_events(seen.jobs), *_transfer_events(seen)], key=lambda event: event.at_s)
+    of_jobs = (event for job in figures.jobs_at(seen, 0.0) for event in _job_events(figures.history(seen.jobs, job)))
+    return sorted([*of_jobs, *_rival_events(seen.rivals), *_transfer_events(seen)], key=lambda event: event.at_s)
 
 
 def outcomes(scenario: MeshScenario, seen: Observations) -> Iterator[FaultOutcome]:
@@ -101,7 +106,7 @@ def outcomes(scenario: MeshScenario, seen: Observations) -> Iterator[FaultOutcom
     pauses = sorted(figures.pauses(seen), key=lambda pause: -pause.seconds)
     events = timeline(seen)
     for fault in scenario.faults:
-        window = _Window(scenario, seen, fault)
+        window = FaultWindow(scenario, seen, fault)
         own = [*window.member_events(), *(event for event in events if window.has(event.at_s))]
         if window.fault_ends_s < seen.ended_s:
             own.insert(0, TimelineEvent(window.fault_ends_s, "the fault ends"))
@@ -123,13 +128,14 @@ def outcomes(scenario: MeshScenario, seen: Observations) -> Iterator[FaultOutcom
         )
 
 
-class _Window:
+class FaultWindow:
     """The window of one fault."""
 
     def __init__(self, scenario: MeshScenario, seen: Observations, fault: TimedFault) -> None:
         self.fault_ends_s = min(fault.at_s + fault.for_s, seen.ended_s)
         self._seen = seen
         self._fault = fault
+        self._loads = scenario.loads
         # A fault without an end has no return to wait for.
         over_s = self.fault_ends_s if self.fault_ends_s < seen.ended_s else fault.at_s
         later_s = (other.at_s for other in scenario.faults if other.at_s >= over_s and other.at_s > fault.at_s)
@@ -138,16 +144,23 @@ class _Window:
         self._calm_since_s = max((at_s for at_s in changes_s if at_s < fault.at_s), default=0.0)
 
     def has(self, at_s: float) -> bool:
+        """Whether a moment is in the window."""
         return self._fault.at_s <= at_s < self._ends_s
+
+    def overlaps(self, wait: TokenPause) -> bool:
+        """Whether a wait belongs to the window."""
+        # A pause begins with the last token before its fault, which may be the next fault.
+        return wait.ended_s > self._fault.at_s and wait.began_s <= max(self._fault.at_s, self._ends_s - NOTICEABLE_S)
 
     def impact(self, job: str, pauses: Sequence[TokenPause]) -> JobImpact:
         """What a job's users noticed. `pauses` are all of the run, the longest first."""
         seen, at_s = self._seen, self._fault.at_s
         requests = [request for request in seen.requests if request.job == job]
-        # A pause begins with the last token before its fault, which may be the next fault.
-        until_s = max(at_s, self._ends_s - NOTICEABLE_S)
-        own = (pause for pause in pauses if pause.job == job and pause.ended_s > at_s and pause.began_s <= until_s)
-        longest = next(own, TokenPause(job, at_s, at_s))
+        by_site: dict[str, TokenPause] = {}
+        for pause in pauses:
+            if pause.job == job and self.overlaps(pause):
+                by_site.setdefault(self._loads[pause.load].site, pause)
+        longest = next(iter(by_site.values()), TokenPause(job, 0, at_s, at_s))
         resumed_s = longest.ended_s if longest.seconds >= NOTICEABLE_S else at_s
         during_s = resumed_s if longest.began_s < self.fault_ends_s else at_s
         ready_s = (each.at_s for each in seen.jobs if each.job == job and each.state == JobState.READY)
@@ -159,6 +172,7 @@ class _Window:
             tokens_per_s_before=figures.rate(requests, self._calm_since_s, at_s),
             tokens_per_s_during=figures.rate(requests, during_s, min(self.fault_ends_s, self._ends_s)),
             tokens_per_s_after=figures.rate(requests, max(resumed_s, back_s), self._ends_s),
+            pauses_s={site: pause.seconds for site, pause in by_site.items()},
         )
 
     def member_events(self) -> Iterator[TimelineEvent]:
@@ -173,24 +187,55 @@ class _Window:
 
 
 def _job_events(records: Sequence[ObservedJob]) -> Iterator[TimelineEvent]:
-    """Yield the jobs' changes of owner, state and placement."""
-    latest: dict[str, ObservedJob] = {}
-    said: dict[str, str] = {}
+    """Yield one job's changes of owner, state, placement and KV caches."""
+    owner, said, served = records[0].owner, _doing(records[0]), records[0].plan
+    for job, following in zip_longest(records, records[1:]):
+        if job.owner != owner:
+            yield TimelineEvent(job.at_s, f"{job.owner} takes {job.job} over from {owner}")
+            owner = job.owner
+        if job.state == JobState.READY and job.plan and served:
+            if _caches(job.plan) != _caches(served) and said == _doing(job):
+                words = f"{job.job} resizes its KV caches from {_caches(served)} to {_caches(job.plan)}"
+                yield TimelineEvent(job.at_s, words)
+            served = job.plan
+        if _doing(job) != said and not _is_passing(job, following):
+            said = _doing(job)
+            yield TimelineEvent(job.at_s, f"{job.job} {said}")
+
+
+def _is_passing(job: ObservedJob, following: ObservedJob | None) -> bool:
+    """Whether a record held only for a moment, and would mislead.
+
+    A ring is "loading" whenever its KV caches get another size, and an owner notices lost rings one by one.
+    """
+    if following is None or following.at_s >= job.at_s + NOTICEABLE_S:
+        return False
+    return (job.state == JobState.LOADING and not job.detail) or (job.serves and not following.serves)
+
+
+def _rival_events(records: Sequence[ObservedJob]) -> Iterator[TimelineEvent]:
+    """Yield what the jobs do on the other side of a cut."""
+    said: dict[tuple[str, str], str] = {}
     for job in records:
-        if job.owner != latest.get(job.job, job).owner:
-            yield TimelineEvent(job.at_s, f"{job.owner} takes {job.job} over from {latest[job.job].owner}")
-        if job.state == JobState.READY and job.plan is not None:
-            words = f"{job.job} serves on {placement(job.plan)}"
-        elif job.covered_by:
-            words = f"{job.job} serves on its replica at {listed(job.covered_by)}, while its first ring recovers"
-        elif job.state == WAITING:
-            words = f"{job.job} waits for {job.detail}"
-        else:
-            words = f"{job.job} is {job.state}" + (f": {job.detail}" if job.detail else "")
-        if words != said.get(job.job, words):
-            yield TimelineEvent(job.at_s, words)
-        latest[job.job] = job
-        said[job.job] = words
+        if _doing(job) != said.get((job.job, job.owner)):
+            said[job.job, job.owner] = _doing(job)
+            yield TimelineEvent(job.at_s, f"at its second owner {job.owner}, {job.job} {_doing(job)}")
+
+
+def _doing(job: ObservedJob) -> str:
+    if job.state == JobState.READY and job.plan is not None:
+        return f"serves on {serving(job)}"
+    if job.covered_by:
+        return f"serves on its replica at {listed(job.covered_by)}, while its first ring is {job.state}"
+    if job.state == WAITING:
+        return f"waits for {job.detail}"
+    if job.state == OWNERLESS:
+        return f"is without its owner {job.owner}"
+    return f"is {job.state}" + (f": {job.detail}" if job.detail else "")
+
+
+def _caches(plan: Plan) -> str:
+    return f"{counted(plan.concurrency, 'request')} of {plan.context} tokens"
 
 
 def _transfer_events(seen: Observations) -> Iterator[TimelineEvent]:

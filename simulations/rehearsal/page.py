@@ -1,4 +1,4 @@
-"""The reports of a scenario file as one self-contained web page, with a timeline and the mesh's graph.
+"""The reports of a scenario file, or its sweep, as one self-contained web page with timelines and the mesh's graph.
 
 The page has no script, and all text in it is escaped.
 """
@@ -17,8 +17,9 @@ from mesh.protocol.job_states import JobState
 from simulations.rehearsal import figures
 from simulations.rehearsal.observations import ObservedRequest
 from simulations.rehearsal.outcomes import FaultOutcome
-from simulations.rehearsal.report import DrillReport, impact_lines
-from simulations.rehearsal.words import clock_time, counted, figure, listed, placement, span
+from simulations.rehearsal.report import BROKEN_RULES, DrillReport, advised_once, impact_lines, violation_line
+from simulations.rehearsal.sweep_report import HEAD, SweepReport, SweepRow, cells
+from simulations.rehearsal.words import clock_time, counted, figure, listed, serving, span
 from topology.scenario import Metric
 from topology.units import format_bytes
 
@@ -35,6 +36,11 @@ rect { fill: currentColor } .fault { fill: var(--bad); opacity: .15 }
 .dot { fill: var(--ink) } .failed { fill: var(--bad) }
 .site { fill: Canvas; stroke: #888; stroke-width: 3 } .used { fill: var(--ink) } .hit { stroke: var(--bad) }
 .skipped { opacity: .06 } .ring { stroke: var(--ink); stroke-width: 3 }
+.wide { overflow-x: auto } .sweep { border-collapse: collapse; width: 100%; overflow-wrap: normal } a { color: inherit }
+.sweep th { text-align: left; padding-right: 1rem } .sweep tr { border-bottom: 1px solid var(--line) }
+.sweep td { padding-block: .35rem } .sweep td:nth-child(2) { white-space: nowrap; min-width: 7rem }
+.meter { height: 4px; background: var(--ink) } summary { cursor: pointer; font-weight: 600 }
+details { border-bottom: 1px solid var(--line); padding: .5rem 0 } details h2 { font-size: 1rem }
 """
 #: The left and the right edge of the timeline's plots, and the height of one plot.
 _LEFT, _RIGHT, _PLOT = 150, 970, 90
@@ -45,10 +51,47 @@ _TICKS_S: Final = (1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 
 
 def page(reports: Sequence[DrillReport]) -> str:
     """Render the reports of one or more runs as HTML."""
+    runs = (f"{_heading(report)}{_run(report)}<h2>Assumed</h2>{_list(report.assumptions)}" for report in reports)
+    return _document(reports[0].title, "<hr>".join(runs))
+
+
+def sweep_page(sweep: SweepReport) -> str:
+    """Render a sweep as HTML: its table, and then each row's drill, of which the worst one is unfolded."""
+    longest_s = max(row.pause_s or 0.0 for row in sweep.rows) or 1.0
+    head = "".join(f"<th>{title}" for title in HEAD)
+    rows = "".join(_sweep_row(row, number, longest_s) for number, row in enumerate(sweep.rows))
+    drills = "".join(
+        f'<details{"" if number else " open"}><summary>Lose {escape(str(row.loss))}</summary><div id="row{number}">'
+        f"{_list(filter(None, cells(row)[-1:]))}{_run(row.report)}"
+        f"{_list(line for line in row.report.assumptions if line not in sweep.assumptions)}</div></details>"
+        for number, row in enumerate(sweep.rows)
+    )
+    table = f'<div class="wide"><table class="sweep"><tr>{head}{rows}</table></div>'
+    legend = (
+        "<p>The worst loss is first. The pause is the longest of any load, and the rate is that during the loss.</p>"
+    )
+    body = f"{_heading(sweep)}{table}{legend}<h2>Each loss</h2>{drills}<h2>Assumed</h2>{_list(sweep.assumptions)}"
+    return _document(sweep.title, body)
+
+
+def _sweep_row(row: SweepRow, number: int, longest_s: float) -> str:
+    lost, pause, failed, rate, verdict, notes = map(escape, cells(row))
+    meter = f'<div class="meter" style="width: {100 * (row.pause_s or 0.0) / longest_s:.0f}%"></div>'
+    return (
+        f'<tr><td><a href="#row{number}">{lost}</a><td>{pause}{meter}<td>{failed}<td>{rate}'
+        f'<td class="{"good" if row.passed else "bad"}">{verdict}<td>{notes}'
+    )
+
+
+def _heading(report: DrillReport | SweepReport) -> str:
+    return f"<h1>{escape(report.title)}</h1><p><b>{escape(report.summary)}</b></p>"
+
+
+def _document(title: str, body: str) -> str:
     return (
         '<!doctype html><html lang="en"><meta charset="utf-8">'
         '<meta name="viewport" content="width=device-width, initial-scale=1">'
-        f"<title>{escape(reports[0].title)}</title><style>{_STYLE}</style>{'<hr>'.join(map(_run, reports))}</html>\n"
+        f"<title>{escape(title)}</title><style>{_STYLE}</style>{body}</html>\n"
     )
 
 
@@ -57,12 +100,11 @@ def _run(report: DrillReport) -> str:
         f"<h2>Timeline of {escape(job.name)}</h2>{_Timeline(report, job.name)}" for job in report.scenario.jobs
     )
     errors = _list(f"{counted(count, 'request')} failed: {error}" for error, count in report.errors.items())
+    violations = f"<p>{BROKEN_RULES}:</p>{_list(map(violation_line, report.violations))}" if report.violations else ""
     return (
-        f"<h1>{escape(report.title)}</h1><p><b>{escape(report.summary)}</b></p>"
-        f"<table>{''.join(_verdicts(report))}</table>{errors}{''.join(timelines)}"
+        f"<table>{''.join(_verdicts(report))}</table>{errors}{violations}{''.join(timelines)}"
         f"<h2>The mesh</h2>{_list(f'{job} begins on {where}' for job, where in report.placements.items())}"
         f"{_graph(report)}{'<h2>Faults</h2>' if report.faults else ''}{''.join(map(_fault, report.faults))}"
-        f"<h2>Assumed</h2>{_list(report.assumptions)}"
     )
 
 
@@ -72,9 +114,9 @@ def _list(lines: Iterable[str]) -> str:
 
 
 def _verdicts(report: DrillReport) -> Iterator[str]:
-    for verdict in report.verdicts:
+    for verdict, advice in advised_once(report.verdicts):
         word = '<b class="good">pass</b>' if verdict.passed else '<b class="bad">FAIL</b>'
-        yield f"<tr><td>{word}<td>{escape(str(verdict))}{_list(verdict.advice)}"
+        yield f"<tr><td>{word}<td>{escape(str(verdict))}{_list(advice)}"
     for metric in (metric for metric in Metric if metric not in report.scenario.expectations):
         yield f"<tr><td><td>{metric} = {figure(metric, report.metrics[metric])}"
 
@@ -144,10 +186,11 @@ class _Timeline:
         ends_s = [*(job.at_s for job in records[1:]), self._seen.ended_s]
         shown, free_x = "", 0.0
         for job, ended_s in zip(records, ends_s, strict=True):
-            if not (job.state == JobState.READY or job.covered_by) or job.plan is None:
-                yield self._bar((job.at_s, ended_s), top, 16, "bad", f"{job.state}: {job.detail}")
+            if not job.serves or job.plan is None:
+                yield self._bar((job.at_s, ended_s), top, 16, "bad", f"{job.state}: {job.detail}".removesuffix(": "))
                 continue
-            yield self._bar((job.at_s, ended_s), top, 16, "good", placement(job.plan))
+            rings = f"replica at {listed(job.covered_by)}" if job.covered_by else serving(job)
+            yield self._bar((job.at_s, ended_s), top, 16, "good", rings)
             if (sites := listed(job.covered_by or job.plan.sites)) != shown:
                 x = max(self._x(job.at_s), free_x)
                 yield _text(x, top - 5, sites, "start")

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Final, cast
 
 from mesh.rpc.channel import IDLE_S
 from simulations.rehearsal import figures
 from simulations.rehearsal.advice import Adviser
-from simulations.rehearsal.dictionaries import DrillReportDict, ExpectationVerdictDict, FaultOutcomeDict
-from simulations.rehearsal.observations import Observations
+from simulations.rehearsal.dictionaries import DrillReportDict, ExpectationVerdictDict, FaultOutcomeDict, ViolationDict
+from simulations.rehearsal.observations import Observations, Violation
 from simulations.rehearsal.outcomes import FaultOutcome, JobImpact, outcomes, timeline
-from simulations.rehearsal.words import clock_time, counted, figure, placement, span
+from simulations.rehearsal.words import clock_time, counted, figure, serving, span
 from topology.scenario import MeshScenario, Metric
 from topology.units import format_bytes
 from topology.weights.estimate import READ_BYTES_PER_S
@@ -24,8 +24,10 @@ SIMULATED_ASSUMPTIONS: Final = (
     "speeds are the planner's predictions, no draft token is accepted, and prompts share no prefix",
     f"disks read {READ_BYTES_PER_S / 1e9:g} GB/s, and a client gives up after {IDLE_S:g} s without progress",
 )
-#: The most events of one fault, and the most kinds of errors, that the text shows.
-_SHOWN_EVENTS, _SHOWN_ERRORS = 16, 3
+#: The heading of a run's violations.
+BROKEN_RULES: Final = "Isthmus broke its own rules. That is no mistake in your file, and fails no expectation"
+#: The most events of one fault, kinds of errors, and violations that the text shows.
+_SHOWN_EVENTS, _SHOWN_ERRORS, _SHOWN_VIOLATIONS = 16, 3, 5
 
 
 @dataclass(frozen=True)
@@ -88,6 +90,11 @@ class DrillReport:
         return all(verdict.passed for verdict in self.verdicts)
 
     @property
+    def violations(self) -> tuple[Violation, ...]:
+        """The invariants that Isthmus has broken in a simulated run. They have no bearing on `passed`."""
+        return tuple(self.observations.violations)
+
+    @property
     def requests(self) -> int:
         """How many requests the load had."""
         return sum(request.count for request in self.observations.requests)
@@ -124,6 +131,7 @@ class DrillReport:
             "verdicts": [cast(ExpectationVerdictDict, asdict(verdict)) for verdict in self.verdicts],
             "errors": dict(self.errors),
             "assumptions": list(self.assumptions),
+            "violations": [cast(ViolationDict, violation._asdict()) for violation in self.violations],
         }
 
     def __repr__(self) -> str:
@@ -148,27 +156,60 @@ class DrillReport:
             yield from events
             yield from (f"  {line}" for line in impact_lines(fault))
         yield ""
+        if self.violations:
+            yield f"{BROKEN_RULES}:"
+            yield from (f"  {violation_line(violation)}" for violation in self.violations[:_SHOWN_VIOLATIONS])
+            if hidden := len(self.violations[_SHOWN_VIOLATIONS:]):
+                yield f"  ... {hidden} more, in --json and --html"
+            yield ""
         for error, count in Counter(self.errors).most_common(_SHOWN_ERRORS):
             yield f"{counted(count, 'request')} failed: {error}"
         for metric in (metric for metric in Metric if metric not in self.scenario.expectations):
             yield f"      {metric} = {figure(metric, self.metrics[metric])}"
-        advised: dict[tuple[str, ...], Metric] = {}
-        for verdict in self.verdicts:
-            yield f"{'pass' if verdict.passed else 'FAIL'}  {verdict}"
-            if verdict.advice and advised.setdefault(verdict.advice, verdict.metric) != verdict.metric:
-                yield f"        As for {advised[verdict.advice]}."
-            else:
-                yield from (f"        {line}" for line in verdict.advice)
+        yield from verdict_lines(self.verdicts)
         yield self.summary
+
+
+def verdict_lines(verdicts: Sequence[ExpectationVerdict]) -> Iterator[str]:
+    """Yield each verdict in words, with its advice."""
+    for verdict, advice in advised_once(verdicts):
+        yield f"{'pass' if verdict.passed else 'FAIL'}  {verdict}"
+        yield from (f"        {line}" for line in advice)
+
+
+def advised_once(verdicts: Sequence[ExpectationVerdict]) -> Iterator[tuple[ExpectationVerdict, Sequence[str]]]:
+    """Yield each verdict with its advice, of which a reference replaces the bulk if earlier verdicts have said that."""
+    for index, verdict in enumerate(verdicts):
+        said: dict[str, Metric] = {line: each.metric for each in verdicts[:index][::-1] for line in each.advice}
+        advice = [line for line in verdict.advice if line not in said]
+        sources = " and ".join(dict.fromkeys(said[line] for line in verdict.advice if line in said))
+        if sources and 2 * len(advice) <= len(verdict.advice):
+            yield verdict, [*advice, f"{'Otherwise as' if advice else 'As'} for {sources}."]
+        else:
+            yield verdict, verdict.advice
+
+
+def violation_line(violation: Violation) -> str:
+    """A violation in words."""
+    known = f" A known fault: {violation.known_as}" if violation.known_as else ""
+    return f"{clock_time(max(0.0, violation.at_s))}  {violation.what.rstrip('.')} ({violation.check}).{known}"
 
 
 def impact_lines(fault: FaultOutcome) -> Iterator[str]:
     """Yield a fault's figures in words: a line for each job, and one for the cost."""
     for job in fault.jobs:
-        yield f"{job.job}: pause {span(job.pause_s)}; {counted(job.failed_requests, 'failed request')}; {_rates(job)}"
+        yield f"{job.job}: pause {_pauses(job)}; {counted(job.failed_requests, 'failed request')}; {_rates(job)}"
     prices = f"{fault.price_per_hour_before:.2f} an hour before, {fault.price_per_hour_during:.2f} during"
     weights = f"{format_bytes(fault.fetched_bytes)} of weights" if fault.fetched_bytes else "no weights"
     yield f"cost: {prices}; {weights} fetched"
+
+
+def _pauses(job: JobImpact) -> str:
+    if len(job.pauses_s) < 2:
+        return span(job.pause_s)
+    worst, *others = sorted(job.pauses_s, key=lambda site: -job.pauses_s[site])
+    rest = others[0] if len(others) == 1 else "other sites"
+    return f"{span(job.pause_s)} at {worst}, {span(job.pauses_s[others[0]])} at {rest}"
 
 
 def _rates(job: JobImpact) -> str:
@@ -187,7 +228,7 @@ def report_of(scenario: MeshScenario, seen: Observations, *, seed: int = 0, simu
     for metric, limit in scenario.expectations.items():
         value = values[metric]
         passed = value is not None and (value >= limit if metric == Metric.TOKENS_PER_S else value <= limit)
-        advice = () if passed else tuple(adviser.advise(metric, limit))
+        advice = () if passed else tuple(map(str, adviser.advise(metric, limit)))
         verdicts.append(ExpectationVerdict(metric, limit, value, passed, advice))
     failed = filter(figures.has_failed, seen.requests)
     assumptions = [*scenario.assumptions, *(SIMULATED_ASSUMPTIONS if simulated else ())]
@@ -196,7 +237,7 @@ def report_of(scenario: MeshScenario, seen: Observations, *, seed: int = 0, simu
     return DrillReport(
         simulated=simulated,
         seed=seed,
-        placements={name: placement(job.plan) for name, job in figures.jobs_at(seen, 0.0).items() if job.plan},
+        placements={name: serving(job) for name, job in figures.jobs_at(seen, 0.0).items() if job.plan},
         faults=faults,
         metrics={metric.value: value for metric, value in values.items()},
         verdicts=tuple(verdicts),

@@ -46,13 +46,18 @@ def run_drill(
         report = simulations.run_drill("three-regions.toml")
         assert report.passed, str(report)
     """
+    scenario = shifted(drillable(scenario), seed)
+    seen = simulate_apart(scenario, seed, progress or (lambda line: None), None if record is None else Path(record))
+    return report_of(scenario, seen, seed=seed)
+
+
+def drillable(scenario: MeshScenario | str | os.PathLike[str]) -> MeshScenario:
+    """The scenario, or that of a file. Raises ConfigError if a drill cannot run it."""
     if not isinstance(scenario, MeshScenario):
         scenario = read_scenario(Path(scenario))
     if not scenario.jobs:
         raise ConfigError('a drill needs a job: add [[jobs]] with a model, such as model = "llama-3-70b"')
-    scenario = shifted(scenario, seed)
-    seen = simulate_apart(scenario, seed, progress or (lambda line: None), None if record is None else Path(record))
-    return report_of(scenario, seen, seed=seed)
+    return scenario
 
 
 def shifted(scenario: MeshScenario, seed: int) -> MeshScenario:

@@ -8,15 +8,19 @@ from functools import partial
 from typing import Final
 
 from mesh.app.control_plane import ControlPlane
+from mesh.daemon.network.view import MeshView
+from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.registry import Registry
+from mesh.daemon.owner.rings.runner import RingRunner
 from mesh.daemon.owner.succession.claims import own_claim
 from mesh.gossip import Gossip
-from mesh.protocol.job_states import JobState
+from mesh.protocol.job_states import ENDED, JobState
 from mesh.weights.transfer.fetching import HUB
 from simulations.peers.simulated_mesh import SimulatedMesh
-from simulations.rehearsal.observations import Observations, ObservedJob, ObservedMember, ObservedTransfer
-from simulations.rehearsal.words import placement
+from simulations.rehearsal.observations import OWNERLESS, Observations, ObservedJob, ObservedMember, ObservedTransfer
+from simulations.rehearsal.words import placement, serving
+from topology.plan import Replica
 from topology.scenario import ScenarioJob
 
 #: The state of a member after each kind of gossip's events.
@@ -38,9 +42,11 @@ class VirtualObserver:
         self._mesh = mesh
         self._began_s = math.inf
         self._sent_bytes: Counter[tuple[str, str, bool]] = Counter()
-        #: By job id: the job at each site that has owned it, with that site's registry, and the latest record.
-        self._copies: dict[str, dict[str, tuple[Registry, OwnedJob]]] = defaultdict(dict)
-        self._latest: dict[str, ObservedJob] = {}
+        #: By job id: the job at each site that has owned it, with that site's registry.
+        self._copies: dict[str, dict[str, tuple[Registry, Coordinator]]] = defaultdict(dict)
+        #: The latest record by a job's name and its rival owner, which is empty for the owner with the best claim.
+        self._latest: dict[tuple[str, str], ObservedJob] = {}
+        self._views: dict[str, MeshView] = {}
         mesh.world.observers = [self._watch]
 
     @property
@@ -70,8 +76,13 @@ class VirtualObserver:
         for name, site in self._mesh.sites.items():
             if site.registry is not None:
                 self._note_jobs(name, site.registry)
+        for job_id, job in self.jobs.items():
+            last = self._latest.get((job.name, ""))
+            if last is not None and last.state not in ENDED and not self._owners(job_id):
+                self._note(ObservedJob(self.now_s, job.name, last.owner, OWNERLESS, "", last.plan))
 
     async def _watch(self, name: str, control: ControlPlane, gossip: Gossip) -> None:
+        self._views[name] = control.view
         control.on_jobs = partial(self._note_jobs, name, control.registry)
         with gossip.events("") as events:  # no entry has this key, so only changes of membership come
             async for event in events:
@@ -80,28 +91,63 @@ class VirtualObserver:
 
     def _note_jobs(self, name: str, registry: Registry) -> None:
         if self.now_s >= 0 and self._mesh.sites[name].runs:
-            for job in (coordinator.job for coordinator in registry if coordinator.job.id in self.jobs):
-                self._copies[job.id][name] = registry, job
-                # Both sides of an outage may own a job. The better claim wins when they meet.
-                if owned := [copy for known, copy in self._copies[job.id].values() if self._owns(known, copy)]:
-                    self._note_job(max(owned, key=own_claim))
+            for coordinator in registry:
+                if isinstance(coordinator, Coordinator) and coordinator.job.id in self.jobs:
+                    self._copies[coordinator.job.id][name] = registry, coordinator
+                    self._note_owners(coordinator.job.id)
+
+    def _owners(self, job_id: str) -> list[Coordinator]:
+        """Both sides of an outage may own a job. The better claim comes first, because it wins when they meet."""
+        owners = (each for registry, each in self._copies[job_id].values() if self._owns(registry, each.job))
+        return sorted(owners, key=lambda each: own_claim(each.job), reverse=True)
 
     def _owns(self, registry: Registry, job: OwnedJob) -> bool:
         site = self._mesh.sites[job.owner]
         is_awake = site.registry is registry and site.process is not None and not site.process.stopped
         return is_awake and not job.ownership.yielded and job.state != JobState.CANCELLED
 
-    def _note_job(self, job: OwnedJob) -> None:
-        detail = job.waiting or str(job.error or "") or ("" if job.is_ready else job.recovery_log.cause)
-        plan = job.plan and job.scaled.added_to(job.plan)
-        covering = None if job.is_ready else next((ring for ring in job.replicas if ring.is_ready), None)
-        covered_by = tuple(sorted(covering.sites)) if covering else ()
-        record = ObservedJob(self.now_s, self.jobs[job.id].name, job.owner, job.condition, detail, plan, covered_by)
-        if job.id not in self._latest or _essence(record) != _essence(self._latest[job.id]):
-            self._latest[job.id] = record
-            self.seen.jobs.append(record)
+    def _note_owners(self, job_id: str) -> None:
+        for rank, coordinator in enumerate(self._owners(job_id)):
+            if not (rank and coordinator.job.ownership.dormant):  # a restarted peer first asks who owns the job
+                self._note(self._observed(coordinator), is_rival=rank > 0)
+
+    def _note(self, record: ObservedJob, *, is_rival: bool = False) -> None:
+        key = record.job, record.owner if is_rival else ""
+        if not is_rival:
+            self._latest.pop((record.job, record.owner), None)
+        if key not in self._latest or _essence(record) != _essence(self._latest[key]):
+            self._latest[key] = record
+            (self.seen.rivals if is_rival else self.seen.jobs).append(record)
+
+    def _observed(self, coordinator: Coordinator) -> ObservedJob:
+        job = coordinator.job
+        ready = [ring for ring in job.replicas if ring.is_ready]
+        steps = () if job.is_ready else job.progress.steps
+        return ObservedJob(
+            at_s=self.now_s,
+            job=self.jobs[job.id].name,
+            owner=job.owner,
+            state=job.condition,
+            detail=job.waiting or str(job.error or "") or ("" if job.is_ready else job.recovery_log.cause),
+            plan=job.plan and job.scaled.added_to(job.plan),
+            covered_by=tuple(sorted(ready[0].sites)) if ready and not job.is_ready else (),
+            ready_replicas=tuple(Replica.of(ring.plan, ring.share) for ring in ready if ring.plan),
+            ready_standbys=tuple(sorted(job.standbys.ready)),
+            fetching_at=tuple(each.site for each in steps if each.step == "receiving"),
+            loading_at=tuple(each.site for each in steps if each.step == "loading"),
+            relays=self._relays(coordinator),
+        )
+
+    def _relays(self, coordinator: Coordinator) -> tuple[str, ...]:
+        # `MeshView.via` would refresh the view, and so change the run.
+        view, job = self._views[coordinator.job.owner], coordinator.job
+        of_calls = (view._via(job.owner, site) for ring in job.rings for site in ring.sites if site in view._detours)
+        runners = (each for each in (coordinator.main, *coordinator.replicas) if isinstance(each, RingRunner))
+        of_channels = (path.via for runner in runners for path in runner._detours.paths)
+        return tuple(sorted({*of_calls, *of_channels} - {""}))
 
 
 def _essence(job: ObservedJob) -> tuple[object, ...]:
     """What makes a record news. A plan's predictions do not, and neither does the time that a job has waited."""
-    return job.owner, job.state, job.covered_by, job.detail.partition(";")[0], job.plan and placement(job.plan)
+    rings = job.plan and (placement(job.plan), serving(job))
+    return job.owner, job.state, job.covered_by, job.detail.partition(";")[0], rings, job.fetching_at, job.loading_at

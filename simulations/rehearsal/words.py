@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from itertools import groupby
 from typing import Final
 
+from simulations.rehearsal.observations import ObservedJob
 from topology.plan import Plan, Stage
 from topology.scenario import Metric, TimedFault
 
@@ -69,6 +71,23 @@ def placement(plan: Plan) -> str:
         stage = plan.stages[standby.stage]
         parts.append(f"standby {standby.key} (layers {stage.start}-{stage.end - 1})")
     return "; ".join(parts)
+
+
+def serving(job: ObservedJob) -> str:
+    """The `placement` of a job whose main ring is ready, without the replicas and standbys that are not."""
+    assert job.plan is not None, "a ring that is ready has a plan"
+    standbys = tuple(standby for standby in job.plan.standbys if standby.key in job.ready_standbys)
+    parts = [placement(replace(job.plan, replicas=job.ready_replicas or (), standbys=standbys))]
+    if job.ready_replicas is None:
+        parts += (f"planned replica {_ring(replica.stages)}" for replica in job.plan.replicas)
+    if job.relays:
+        parts.append(f"relayed by {listed(job.relays)}")
+    return "; ".join(parts)
+
+
+def ring_sites(stages: Sequence[Stage]) -> set[str]:
+    """The sites of a ring's shards."""
+    return {shard.site for stage in stages for shard in stage.shards}
 
 
 def _ring(stages: Sequence[Stage]) -> str:

@@ -10,9 +10,9 @@ from topology import Snapshot
 from topology.scenario import ScenarioLoad
 
 
-def asked(began_s, *tokens_s, ended_s=0, error="", prompt_tokens=10):
+def asked(began_s, *tokens_s, ended_s=0, error="", prompt_tokens=10, load=0):
     return ObservedRequest(
-        "job", began_s, list(tokens_s), tokens_s[-1] if ended_s == 0 else ended_s, error, prompt_tokens
+        "job", began_s, list(tokens_s), tokens_s[-1] if ended_s == 0 else ended_s, error, prompt_tokens, load=load
     )
 
 
@@ -28,6 +28,7 @@ def figures_of(*requests):
         pytest.param([asked(0, 1, 2), asked(10, 40, 41, prompt_tokens=9000)], 1, 0, id="a long prefill is none"),
         pytest.param([asked(0, 1, 2), asked(10, 40, 41)], 29, 0, id="a late first token"),
         pytest.param([asked(0, *range(1, 40)), asked(10, 40, 41)], 1, 0, id="a queue behind answers is none"),
+        pytest.param([asked(0, *range(1, 40)), asked(10, 40, 41, load=1)], 29, 0, id="others' tokens hide no wait"),
         pytest.param([asked(0, 1, 2, ended_s=None)], 98, 1, id="an answer that never ends"),
         pytest.param([asked(0, 1), asked(10, ended_s=10, error="no"), asked(59, 60)], 50, 1, id="a refusal at once"),
     ],

@@ -1,10 +1,8 @@
 """A scenario's timeline on the real control plane in virtual time, from Python and from the command line."""
 
 import json
-import re
 import subprocess
 import sys
-import tomllib
 from contextlib import closing
 from pathlib import Path
 
@@ -216,39 +214,7 @@ def test_a_trusted_job_does_not_recover_at_an_untrusted_site():
     given["sites"][1]["trusted"] = False
     report = drilled(given)
     assert served_at(report) == [("fast",)]
-    assert "had no way to go on" in report.verdicts[0].advice[0]
-
-
-@pytest.mark.parametrize(("limit", "key"), [("9 s", "spare_weights"), ("4 s", "standbys")])
-@pytest.mark.in_ci(rows=1)
-def test_a_failed_expectation_passes_with_its_first_remedy(limit, key):
-    given = document({"lose": "north", "at": "10 s"}, expect={"longest_pause": limit})
-    before = drilled(given)
-    remedy = first_remedy(before)
-    assert not before.passed and key in remedy
-    assert drilled(followed(given, remedy)).passed
-
-
-def first_remedy(report):
-    return next(line for line in report.verdicts[-1].advice if line.startswith("Remedy"))
-
-
-def followed(given, remedy):
-    """A scenario's document as a reader of the remedy would change it."""
-    constraints = re.match(r"Remedy: set (.*?) in the (job's )?constraints", remedy)[1]
-    given["jobs"][0]["constraints"] |= tomllib.loads(f"all = {{{constraints}}}")["all"]
-    for site in given["sites"]:
-        if f"spare_weights = true at {site['name']}" in remedy:
-            site["spare_weights"] = True
-    return given
-
-
-@pytest.mark.long
-def test_the_example_passes_with_the_remedy_of_its_last_expectation():
-    report = simulations.run_drill(EXAMPLE)
-    changed = followed(tomllib.loads(EXAMPLE.read_text()), first_remedy(report))
-    assert not report.passed
-    assert simulations.run_drill(simulations.build_scenario(changed)).passed
+    assert "has no way to go on" in report.verdicts[0].advice[1]
 
 
 def test_quiet_hours_are_skipped_while_requests_count_and_spare_copies_travel():

@@ -36,6 +36,9 @@ def run(
     seed: Annotated[
         int | None, typer.Option(metavar="N", min=0, help="For a file: any seed but 0 shifts its faults [default: 0].")
     ] = None,
+    sweep: Annotated[
+        bool, typer.Option("--sweep", help="For a file: instead of its faults, lose each region, site and used device.")
+    ] = False,
     real: Annotated[
         bool, typer.Option("--real", help="For a small file: play it on real peers that start on this machine.")
     ] = False,
@@ -88,7 +91,8 @@ def run(
     """Rehearse failures: those of your scenario file, or named drills.
 
     A file describes sites, jobs, load, faults and expectations. It is simulated in virtual time, and never touches a
-    running mesh. Exits with 1 if an expectation fails, and names what would help.
+    running mesh. Exits with 1 if an expectation fails, and names what would help. `--sweep` tries every single loss
+    in turn, and prints a table with the worst first.
 
     A named drill starts sites on this machine. While a model answers, sites are killed, stopped or cut off. Every token
     is compared with those of an undisturbed run. Exits with 1 if anything differs.
@@ -108,6 +112,12 @@ def run(
         _refuse({"--loopback": loopback and not real}, "goes with --real")
         _refuse({"--seed": real and seed, "--record": real and record}, "is for a simulated run, without --real")
         _refuse({"--record": record and repeats > 1}, "is of one run: choose it with --seed, without --repeats")
+        if sweep:
+            _refuse(
+                {"--real": real, "--record": record},
+                "is for one drill: write the row's loss into the file, without --sweep",
+            )
+            _refuse({"--repeats": repeats > 1}, "does not go with --sweep, which runs one seed: choose it with --seed")
         if len(names) > 1:
             raise ConfigError("a scenario file runs alone: give one file, or names from `mesh drill list`")
         first = seed or 0
@@ -120,10 +130,12 @@ def run(
             quiet=json,
             html=html,
             record=record,
+            sweep=sweep,
         )
         _end(report, passed=report["passed"], json=json)
         return
-    _refuse({"--seed": seed is not None, "--real": real}, "is for a scenario file; named drills run on real peers")
+    of_files = {"--seed": seed is not None, "--real": real, "--sweep": sweep}
+    _refuse(of_files, "is for a scenario file; named drills run on real peers")
     if site is not None or names == ["kill"]:
         _live(names, site, yes_kill, job=job, whole=whole_site, peer=peer, json=json)
         return

@@ -12,10 +12,11 @@ import trio
 import mesh
 from mesh.client import aio
 from mesh.daemon.dashboard.journal import KEPT, MEMBER_TEXTS
-from mesh.protocol.job_states import JobState
+from mesh.protocol.job_states import WAITING, JobState
 from mesh.protocol.values import JobStatus
 from simulations.processes import Fleet
 from simulations.rehearsal.observations import Observations, ObservedJob, ObservedMember, ObservedTransfer
+from simulations.rehearsal.words import ring_sites
 
 #: How often a peer is asked while it tells of no event. An answer costs it some milliseconds.
 LOOK_S: Final = 1.0
@@ -112,11 +113,31 @@ class Watcher:
             self.observations.transfers.append(ObservedTransfer(at_s, SOURCE, name, new_bytes, is_spare))
 
     def _observed(self, status: JobStatus, at_s: float) -> ObservedJob:
-        detail = status.error or status.waiting_for or status.recovering_from
-        return ObservedJob(at_s, self._names[status.id], status.owner, status.state, detail, status.plan)
+        plan = status.plan
+        # A job says that it is ready also while its main ring waits, and its oldest replica answers.
+        is_covered = status.state == JobState.READY and status.told_condition == WAITING
+        covering = plan.replicas[0].stages if is_covered and plan and plan.replicas else ()
+        return ObservedJob(
+            at_s=at_s,
+            job=self._names[status.id],
+            owner=status.owner,
+            state=WAITING if is_covered else status.condition,
+            detail=status.error or status.waiting_for or status.recovering_from,
+            plan=plan,
+            covered_by=tuple(sorted(ring_sites(covering))),
+            ready_standbys=status.standing_by,
+            fetching_at=_sites_in(status, "receiving"),
+            loading_at=_sites_in(status, "loading"),
+        )
+
+
+def _sites_in(status: JobStatus, step: str) -> tuple[str, ...]:
+    """The sites at which a job that is not ready waits for this step."""
+    return tuple(each["site"] for each in status.progress if each["step"] == step and status.state != JobState.READY)
 
 
 def _change_of(status: JobStatus) -> tuple[object, ...]:
     """What has to differ for a status to be recorded."""
     plan = status.plan
-    return status.owner, status.state, status.epoch, status.waiting_for, plan and sorted(plan.memory_bytes)
+    steps = status.standing_by, _sites_in(status, "receiving"), _sites_in(status, "loading")
+    return status.owner, status.state, status.epoch, status.waiting_for, plan and sorted(plan.memory_bytes), steps
