@@ -3,6 +3,8 @@
 python -m simulations --seeds 0:1000 [--scenario FILE] [--sites N] [--json]
 python -m simulations --seed 4711 --trace FILE     one seed again, with everything that happened in FILE
 python -m simulations --shrink 4711                the smallest set of faults that still fails
+
+A seed that fails is written to seed-N.toml, which `mesh drill run` repeats.
 """
 
 from __future__ import annotations
@@ -14,17 +16,18 @@ import os
 import sys
 import time
 from contextlib import nullcontext
-from dataclasses import asdict
 from pathlib import Path
 
+from mesh.cli import toml
 from mesh.errors import ConfigError
 from mesh.processes.interpreter import python_module
-from simulations.peers.faults import KINDS
-from simulations.peers.records.recording import recorded
+from simulations.peers.records.output import lines_to
 from simulations.peers.records.trace import written
-from simulations.peers.run import RunOutcome, Simulation, shrink
-from simulations.peers.scenario import FAULTY_S, TOKENS
-from simulations.peers.seeds import ScenarioSource, quiet, run_all
+from simulations.peers.settings import TOKENS
+from simulations.peers.virtual.process import quiet
+from simulations.seeds.faults import KINDS
+from simulations.seeds.run import ScenarioSource, SeedResult, run_all, run_one, shrink
+from simulations.seeds.toy import FAULTY_S
 
 
 def main() -> int:
@@ -39,7 +42,7 @@ def main() -> int:
     which.add_argument("--seeds", type=_seeds, metavar="FIRST:END", help="run these seeds, without the last")
     which.add_argument("--seed", type=int, help="run one seed")
     which.add_argument("--shrink", type=int, metavar="SEED", help="find the smallest set of faults that still fails")
-    parser.add_argument("--scenario", type=Path, metavar="FILE", help="a TOML file: see docs/contributing.md")
+    parser.add_argument("--scenario", type=Path, metavar="FILE", help="a scenario file, or a toy's")
     parser.add_argument("--sites", type=int, default=8, help="how many sites (default 8)")
     parser.add_argument("--seconds", type=float, default=FAULTY_S, help="how long faults come and go (default 540)")
     parser.add_argument("--faults", nargs="+", choices=KINDS, default=(), metavar="KIND", help="only such faults")
@@ -47,8 +50,11 @@ def main() -> int:
     parser.add_argument("--routers", type=int, default=0, metavar="N", help="so many sites can only dial out")
     parser.add_argument("--recurrent", action="store_true", help="the model has recurrent layers")
     parser.add_argument("--draft-model", action="store_true", help="first stages run a draft model")
-    parser.add_argument("--sleep", action="store_true", help="sites sleep, fail to start, and have a budget")
-    parser.add_argument("--weights", action="store_true", help="a model of 60 to 400 GB travels over home lines")
+    parser.add_argument(
+        "--sleep", action="store_true", help="a toy whose sites sleep, fail to start, and have a budget"
+    )
+    parser.add_argument("--weights", action="store_true", help="a toy whose model of 60 to 400 GB has to travel")
+    parser.add_argument("--toy", action="store_true", help="a made-up device a site, and users who submit under faults")
     parser.add_argument("--processes", type=int, metavar="N", help="run so many seeds at once (default: one a core)")
     parser.add_argument("--trace", type=Path, metavar="FILE", help="write what happens, a line each")
     parser.add_argument("--record", type=Path, metavar="FILE", help="write a recording that the page replays")
@@ -57,29 +63,28 @@ def main() -> int:
     _check(parser, options)
     quiet()
     source = ScenarioSource(
-        options.scenario,
-        options.sites,
-        options.seconds,
-        options.faults,
-        options.tokens,
-        options.routers,
-        options.recurrent,
-        options.draft_model,
-        options.sleep,
-        options.weights,
+        file=options.scenario,
+        sites=options.sites,
+        faulty_s=options.seconds,
+        kinds=options.faults,
+        routers=options.routers,
+        tokens=options.tokens,
+        recurrent=options.recurrent,
+        draft_model=options.draft_model,
+        is_toy=options.toy,
+        sleep=options.sleep,
+        weights=options.weights,
     )
     if options.seeds is not None:
         return _run_many(source, options.seeds, options.processes, as_json=options.json)
-    began_s = time.process_time()
     if options.shrink is not None:
-        outcome = shrink(source.scenario(options.shrink))
+        began_s = time.process_time()
+        result = SeedResult(options.shrink, *shrink(source.document(options.shrink)), time.process_time() - began_s)
     else:
         with written(options.trace) if options.trace else nullcontext() as note:
-            simulation = Simulation(source.scenario(options.seed), note)
-            with recorded(simulation, options.record) if options.record else nullcontext():
-                outcome = simulation.run()
-    _tell(outcome, time.process_time() - began_s, as_json=options.json)
-    return 1 if outcome.wrongs else 0
+            result = run_one(source, options.seed, note=note, record=options.record)
+    _tell(result, as_json=options.json)
+    return 1 if result.outcome.wrongs else 0
 
 
 def _check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
@@ -101,30 +106,37 @@ def _check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None
 
 def _run_many(source: ScenarioSource, seeds: range, processes: int | None, *, as_json: bool) -> int:
     began_s, failed = time.monotonic(), 0
-    for outcome, took_s in run_all(source, seeds, processes):
-        failed += bool(outcome.wrongs)
-        _tell(outcome, took_s, as_json=as_json)
+    for result in run_all(source, seeds, processes):
+        failed += bool(result.outcome.wrongs)
+        _tell(result, as_json=as_json)
     if not as_json:
         an_hour = 3600 * len(seeds) / (time.monotonic() - began_s)
         print(f"{len(seeds)} seeds, {failed} of them with something wrong; {an_hour:.0f} an hour")
     return 1 if failed else 0
 
 
-def _tell(outcome: RunOutcome, took_s: float, *, as_json: bool) -> None:
-    scenario = outcome.scenario
+def _tell(result: SeedResult, *, as_json: bool) -> None:
+    """Print a seed's result, and write its scenario file if it has failed."""
+    outcome, path = result.outcome, Path(f"seed-{result.seed}.toml")
+    expected = [violation for violation in outcome.seen.violations if violation.known_as]
+    if outcome.wrongs:
+        with lines_to(path, "the failing seed") as write:
+            write(toml.dumps(result.document).rstrip())
     if as_json:
-        wrongs = [asdict(wrong) for wrong in outcome.wrongs]
-        print(
-            json.dumps({"seed": scenario.seed, "trace": outcome.trace, "wrongs": wrongs, **outcome.figures}), flush=True
-        )
+        wrongs = [{"check": each.check, "at_s": each.at_s, "what": each.what} for each in outcome.wrongs]
+        line = {"seed": result.seed, "trace": outcome.trace, "wrongs": wrongs, **outcome.figures}
+        line |= {"expected": [each._asdict() for each in expected]} if expected else {}
+        print(json.dumps(line | ({"file": str(path)} if wrongs else {})), flush=True)
         return
     figures = ", ".join(f"{value} {name}" for name, value in outcome.figures.items())
-    print(f"{scenario.seed:6}  {outcome.trace[:12]}  {figures}; {took_s:.1f} s", flush=True)
+    print(f"{result.seed:6}  {outcome.trace[:12]}  {figures}; {result.took_s:.1f} s")
+    for violation in expected:
+        print(f"        expected at {violation.at_s:.1f} s ({violation.known_as}): {violation.what}")
+    for wrong in outcome.wrongs:
+        print(f"    !!  {wrong.check} at {wrong.at_s:.1f} s: {wrong.what}")
     if outcome.wrongs:
-        for fault in scenario.faults:
-            print(f"        {fault}")
-        for wrong in outcome.wrongs:
-            print(f"    !!  {wrong}", flush=True)
+        print(f"        to repeat it: mesh drill run {path}")
+    sys.stdout.flush()
 
 
 def _seeds(text: str) -> range:

@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any
+from typing import Any, Final
 
 from topology.model import ModelSpec
 from topology.plan import Plan
@@ -59,7 +59,7 @@ class ScenarioLoad:
 
 
 class FaultAction(StrEnum):
-    """What a fault does. The value is its key in a file."""
+    """What a fault does. The value is its `action` in a file, and for those of `COMMON_ACTIONS` also a key."""
 
     #: Machines lose power, a device fails, or a link carries nothing. No neighbour is told.
     LOSE = "lose"
@@ -75,6 +75,50 @@ class FaultAction(StrEnum):
     CUT = "cut"
     #: Devices compute more slowly, or links get more delay, less bandwidth or packet loss.
     SLOW = "slow"
+
+    # Only the simulator has the others. It scales most of them by the fault's `strength`.
+
+    #: As `KILL`, and the peers come back with nothing on their disks but their identities.
+    WIPE = "wipe"
+    #: The sites start only now, and stay.
+    JOIN = "join"
+    #: One worker of each site is killed.
+    KILL_WORKER = "kill_worker"
+    #: The machines sleep, and wake without their connections. Above half strength their clocks stop too.
+    SUSPEND = "suspend"
+    #: The sites are offline, and return with other IP addresses. Above half strength their peers restart at a new port.
+    RENUMBER = "renumber"
+    #: The sites are cut off and reconnected in turn, for 1 to 16 s at a time.
+    FLAP = "flap"
+    #: The link carries nothing from its first site to its second.
+    ONE_WAY = "one_way"
+    #: Up to half of the sites' datagrams are damaged.
+    CORRUPT = "corrupt"
+    #: Up to all of them arrive twice.
+    DUPLICATE = "duplicate"
+    #: Up to all packets are late, by up to 0.5 s.
+    REORDER = "reorder"
+    #: Each wake-up of the peers is delayed, by up to 0.3 s.
+    LAG = "lag"
+    #: The machines' clocks run from a tenth slower to a tenth faster.
+    DRIFT = "drift"
+    #: Their wall clocks are wrong, by up to twenty minutes either way.
+    WRONG_TIME = "wrong_time"
+    #: The same by up to two years.
+    WRONG_DATE = "wrong_date"
+    #: As `LOSE`, while 0.7 to 1.7 years pass on all wall clocks.
+    YEAR = "year"
+    #: The disks are full. A peer that starts meanwhile says so, and exits.
+    FILL_DISK = "fill_disk"
+    #: The peers publish round trips up to a thousand times too short or too long, or above 0.7 that they reach nobody.
+    #: Afterwards they restart, and are honest.
+    LIE = "lie"
+    #: Each of the simulator's own users sends 2 to 40 requests at a time. It has no sites.
+    CROWD = "crowd"
+
+
+#: The actions that real peers can play too.
+COMMON_ACTIONS: Final = tuple(map(FaultAction, ("lose", "kill", "freeze", "stop", "drain", "cut", "slow")))
 
 
 @dataclass(frozen=True)
@@ -97,6 +141,8 @@ class TimedFault:
     delay_s: float = 0.0
     bandwidth: float = math.inf
     loss: float = 0.0
+    #: From 0 to 1: see `FaultAction`. Above 0.5 a `FREEZE` stops the peers' clocks too.
+    strength: float = 0.0
 
 
 class Metric(StrEnum):
@@ -133,3 +179,5 @@ class MeshScenario:
     assumptions: tuple[str, ...] = ()
     #: The free space of the sites that state the size of their `disk`.
     disk_bytes: Mapping[str, int] = field(default_factory=dict)
+    #: The table `[simulator]`, with which a file that a seed wrote repeats that seed.
+    simulator: Mapping[str, Any] = field(default_factory=dict)

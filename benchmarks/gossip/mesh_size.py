@@ -33,11 +33,10 @@ from unittest.mock import patch
 from benchmarks.command import command
 from mesh.cli.tables import table
 from mesh.scenarios import read_scenario
-from simulations.peers.seeds import quiet
 from simulations.peers.virtual.network import PeerNetwork, VirtualStream
-from simulations.peers.virtual.process import VirtualProcess, deterministic
+from simulations.peers.virtual.process import VirtualProcess, deterministic, quiet
 from simulations.rehearsal.observations import Observations
-from simulations.rehearsal.virtual import VirtualRun
+from simulations.rehearsal.virtual import Simulation
 from topology.scenario import MeshScenario
 
 #: The first is lost, and the client is in the second.
@@ -113,10 +112,10 @@ def measure(scenario: MeshScenario, seed: int) -> dict[str, float]:
         for counter in usage:
             counter.clear()
 
-    with metered() as usage, deterministic(seed), closing(VirtualRun(scenario, seed, lambda line: None)) as run:
+    with metered() as usage, deterministic(seed), closing(Simulation(scenario, seed)) as run:
         run.prepare()
         for number in range(4):
-            run.mesh.after(number * phase_s, end_phase)
+            run.after(number * phase_s, end_phase)
         seen = run.play()
     (joining_s, joining_kb), _, (quiet_s, quiet_kb), (loss_s, loss_kb) = phases
     return {

@@ -24,12 +24,10 @@ from mesh.cli.tables import table
 from mesh.config.power import SLEEP_AFTER_S
 from mesh.errors import MeshError
 from simulations.peers.power import SleepingMachine
-from simulations.peers.run import Simulation
-from simulations.peers.scenario import Scenario
-from simulations.peers.seeds import quiet
 from simulations.peers.tokens import FIRST_TOKEN, VOCABULARY, tokens_of
 from simulations.peers.user import MODEL_NAME, Client
-from simulations.peers.virtual.process import VirtualProcess, chance_of, deterministic
+from simulations.peers.virtual.process import VirtualProcess, chance_of, deterministic, quiet
+from simulations.seeds.toy import Scenario
 
 HOUR_S: Final = 3600.0
 #: In hours after 9:00.
@@ -68,7 +66,7 @@ def replay(times_s: Sequence[float], idle_s: float, seed: int) -> Day:
     machines = {name: replace(each, idle_s=idle_s) for name, each in MACHINES.items() if idle_s}
     first_tokens_s, done, chance = [], [], chance_of(seed, "prompts")
     with deterministic(seed):
-        world = Simulation(Scenario(seed, MEMORY_GIB, users=0, sleepers=machines, budget_per_day=100.0))
+        world = Scenario(seed, MEMORY_GIB, users=0, sleepers=machines, budget_per_day=100.0).simulation()
         clock, morning_s = world.clock, idle_s + 120.0
 
         async def ask(client: Client, job: str) -> None:
@@ -100,7 +98,7 @@ def replay(times_s: Sequence[float], idle_s: float, seed: int) -> Day:
             clock.run(morning_s + times_s[-1] + idle_s + 300.0)
             assert not world.switches.on_since, "a machine stays on for the night"
         finally:
-            world._end()
+            world.close()
     always_on = 24 * sum(each.price_per_hour for each in MACHINES.values())
     cost = world.switches.cost(woken=True) if idle_s else always_on
     return Day(cost, first_tokens_s, len(times_s) - sum(done), max(world.switches.wakes.values(), default=0))

@@ -25,12 +25,11 @@ from mesh.client import aio
 from mesh.daemon.jobs.rights import MEMBERS
 from mesh.errors import JobCancelled, MeshError
 from mesh.protocol.job_states import ENDED
-from simulations.peers.run import Simulation
-from simulations.peers.scenario import Scenario
-from simulations.peers.seeds import quiet
 from simulations.peers.tokens import FIRST_TOKEN, VOCABULARY, tokens_of
 from simulations.peers.user import Client
-from simulations.peers.virtual.process import VirtualProcess, chance_of, deterministic, running
+from simulations.peers.virtual.process import VirtualProcess, chance_of, deterministic, quiet, running
+from simulations.rehearsal.virtual import Simulation
+from simulations.seeds.toy import Scenario
 
 SITES: Final = ("a", "b", "c")
 MEMORY_GIB: Final = 21.0
@@ -138,7 +137,7 @@ class Users:
 def measure(seed: int, requests: Sequence[Arrival], placement: Placement | None) -> Users:
     """Run the requests on a placement, or on replicas that follow load."""
     with deterministic(seed):
-        simulation = Simulation(Scenario(seed, dict.fromkeys(SITES, MEMORY_GIB), users=0))
+        simulation = Scenario(seed, dict.fromkeys(SITES, MEMORY_GIB), users=0).simulation()
         simulation.floor.computing_until_s = {}
         users, clock, processes = Users(simulation, placement), simulation.clock, []
         ends: list[BaseException | None] = []

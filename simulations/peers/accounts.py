@@ -47,6 +47,7 @@ class SiteAccount(SimulatedUser):
     async def _visit(self, submitter: SimulatedUser, client: Client) -> None:
         began_s = self._network.clock.now_s
         job = await client.job(submitter.wanted)
+        self.model, self.repeats = submitter.model, submitter.repeats
         try:
             await self._ask(job)
         except NotAllowed:

@@ -1,16 +1,14 @@
 """The invariants of every simulation, each as a small checker that yields a description of each violation.
 
 The checks in `ALWAYS` run every second, those in `HEALED` some time after the last fault, and those in `AT_THE_END`
-when all users have gone.
+when all users have gone. `simulations.peers.oracle` judges how long the clients wait.
 """
 
 from __future__ import annotations
 
-import math
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterator
-from itertools import combinations
 
 from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.crashes import Suspect
@@ -40,18 +38,19 @@ from mesh.names.rules import ModelIndex
 from mesh.protocol.job_states import JobState
 from simulations.clock import VirtualClock
 from simulations.peers.accounts import SiteAccount
-from simulations.peers.faults import CLOCKS
+from simulations.peers.client_log import ClientLog
+from simulations.peers.injector import VirtualInjector
+from simulations.peers.oracle.true_state import assignments
 from simulations.peers.peer import PeerWorld, SimulatedSite
 from simulations.peers.power import PowerSwitches
-from simulations.peers.scenario import Scenario
+from simulations.peers.settings import SimulatorSettings
 from simulations.peers.stand_ins import fingerprint_at
 from simulations.peers.tasks import Tasks
 from simulations.peers.user import MODEL_NAME, RequestOutcome, SimulatedUser
 from simulations.peers.virtual.network import PeerNetwork
-from simulations.peers.weights.ways_back import quickest_s
 from simulations.peers.workers.floor import WorkerRegistry
 from simulations.peers.workers.serving import ServingLoop
-from topology.plan import Plan
+from topology.scenario import FaultAction, MeshScenario
 
 #: The errors that a user may get while sites fail. An error of any other class, or one whose text points to a bug in
 #: our code, is not actionable.
@@ -80,14 +79,16 @@ RECOVERY_S = 5.0
 MAX_MESSAGES = 400.0
 #: Work that its user has given up ends within this time, with the wakes that it has begun.
 SETTLING_S = 150.0
-#: A job may be down so many times as long as its quickest way back takes, and so many seconds more.
-WAY_BACK_FACTOR, WAY_BACK_S = 2.0, 20.0
+#: The faults under which a credential may be refused for its time.
+CLOCKS = (FaultAction.WRONG_TIME, FaultAction.WRONG_DATE, FaultAction.YEAR)
 
 
 class CheckedRun(ABC):
     """The view of a simulation that the checks get, and the state that they keep between calls."""
 
-    scenario: Scenario
+    scenario: MeshScenario
+    settings: SimulatorSettings
+    injector: VirtualInjector
     clock: VirtualClock
     network: PeerNetwork
     world: PeerWorld
@@ -97,7 +98,9 @@ class CheckedRun(ABC):
     sites: dict[str, SimulatedSite]
     users: list[SimulatedUser]
     accounts: list[SiteAccount]
-    #: When the last fault ends.
+    #: The clients of the scenario's loads.
+    clients: list[ClientLog]
+    #: When all faults have ended; infinite before that.
     healed_s: float
     #: Descriptions of plans that use a dead or unknown site.
     misplaced: list[str]
@@ -115,12 +118,14 @@ class CheckedRun(ABC):
         self.origins: dict[str, str] = {}
         #: What any job has done without, because its workers crashed.
         self.suspects: set[Suspect] = set()
-        #: By job: the plan that has served last, and while it is down, by when it has to serve again on which sites.
-        self.served: dict[str, Plan] = {}
-        self.due_s: dict[str, tuple[float, set[str]]] = {}
-        self.sent_before = 0
+        self.sent_before = self.tokens_before = 0
         #: When a user last waited for something, or a fault last went on.
         self.needed_s = 0.0
+
+    def has(self, *actions: FaultAction) -> bool:
+        """Whether the scenario has a fault with one of these actions, or a test has injected one."""
+        injected = (each.fault for each in self.injector.history)
+        return any(fault.action in actions for fault in (*self.scenario.faults, *injected))
 
     @abstractmethod
     def calm(self, one: str, other: str) -> bool:
@@ -149,6 +154,9 @@ def tokens_are_exact(simulation: CheckedRun) -> Iterator[str]:
     for answer in _all_answers(simulation):
         if answer.wrong:
             yield f"a request of {answer.user}: {answer.wrong}"
+    yield from (
+        f"{client.name} got other tokens than it should" for client in simulation.clients if client.has_wrong_answer
+    )
 
 
 def errors_are_clear(simulation: CheckedRun) -> Iterator[str]:
@@ -158,18 +166,19 @@ def errors_are_clear(simulation: CheckedRun) -> Iterator[str]:
             yield f"a sound request of {answer.user} was refused: {answer.error}"
     for user in (*simulation.users, *simulation.accounts):
         errors = [*user.errors, *(answer.error for answer in user.answers if answer.error is not None)]
-        yield from (
-            f"{user.name} was told: {_told(each)}" for each in errors if not _is_clear(each, simulation.scenario)
-        )
+        yield from (f"{user.name} was told: {_told(each)}" for each in errors if not _is_clear(each, simulation))
+    for client in simulation.clients:
+        errors = [each for each in client.errors.values() if not _is_clear(each, simulation)]
+        yield from (f"{client.name} was told: {_told(each)}" for each in errors)
 
 
-def _is_clear(error: MeshError, scenario: Scenario) -> bool:
+def _is_clear(error: MeshError, simulation: CheckedRun) -> bool:
     if isinstance(error, IdentityError):  # a local token is out of date if its peer restarts during the call
-        return str(error).startswith("local token") or ("clock" in str(error) and scenario.has(CLOCKS))
-    if scenario.weights is not None and "no data came" in str(error):  # a new job whose only source is lost
+        return str(error).startswith("local token") or ("clock" in str(error) and simulation.has(*CLOCKS))
+    if simulation.world.weights is not None and "no data came" in str(error):  # a new job whose only source is lost
         return True
     if isinstance(error, QuotaExceeded):
-        return "budget_per_day" in str(error) and scenario.budget_per_day is not None
+        return "budget_per_day" in str(error) and simulation.settings.budget_per_day is not None
     return isinstance(error, CLEAR) and not any(words in str(error) for words in OF_OURS)
 
 
@@ -184,6 +193,7 @@ def nobody_crashes(simulation: CheckedRun) -> Iterator[str]:
     for user in (*simulation.users, *simulation.accounts):
         if user.fault is not None:
             yield f"the client of {user.name} ended with {_first(user.fault)}"
+    yield from (f"{client.name} ended with {_first(client.fault)}" for client in simulation.clients if client.fault)
 
 
 def _first(error: BaseException) -> str:
@@ -250,12 +260,13 @@ def epochs_rise(simulation: CheckedRun) -> Iterator[str]:
 def memory_is_bounded(simulation: CheckedRun) -> Iterator[str]:
     """Workers never load more than their device has."""
     loaded_bytes: Counter[str] = Counter()
-    for worker in simulation.floor.workers:
-        if isinstance(worker.loop, ServingLoop):
-            loaded_bytes[worker.site] += worker.loop.memory_bytes
-    for name, size_bytes in loaded_bytes.items():
-        if size_bytes > simulation.sites[name].memory_bytes:
-            yield f"the workers of {name} hold {size_bytes} bytes of {simulation.sites[name].memory_bytes}"
+    for worker, assignment in assignments(simulation.floor):
+        loaded_bytes[worker.device] += assignment.memory_bytes
+    for key, size_bytes in loaded_bytes.items():
+        site, _, name = key.partition("/")
+        device = next(device for device in simulation.floor.sites[site].devices if device.name == name)
+        if size_bytes > device.memory_bytes:
+            yield f"the workers of {key} hold {size_bytes} bytes of {device.memory_bytes}"
 
 
 def owners_are_lost_before_they_are_succeeded(simulation: CheckedRun) -> Iterator[str]:
@@ -312,8 +323,9 @@ def breaks_are_bounded(simulation: CheckedRun) -> Iterator[str]:
 def recoveries_have_a_reason(simulation: CheckedRun) -> Iterator[str]:
     """No job recovers much more often than the faults explain."""
     now_s, breaks = simulation.clock.now_s, simulation.floor.breaks.total()
-    begun = [fault for fault in simulation.scenario.faults if fault.at_s <= now_s]
-    lasted_s = sum(min(fault.for_s, now_s - fault.at_s) for fault in begun)
+    # What begins and ends together is one fault, as the cuts of two sites are.
+    begun = {(each.began_s, min(each.ended_s, now_s), each.fault.action) for each in simulation.injector.history}
+    lasted_s = sum(ended_s - began_s for began_s, ended_s, _ in begun)
     maximum = RACES + breaks + simulation.switches.wakes.total() + 2 * len(begun) + lasted_s / RECOVERY_S
     for site in simulation.sites.values():
         for coordinator in site.registry or ():
@@ -336,13 +348,17 @@ def failures_are_of_their_epoch(simulation: CheckedRun) -> Iterator[str]:
 def messages_are_bounded(simulation: CheckedRun) -> Iterator[str]:
     """The message rate per site stays below `MAX_MESSAGES`, apart from the answers that clients wait for.
 
-    A client that comes back gets its whole buffered answer at once: a message a token, over at most two hops.
+    A client that comes back gets its whole buffered answer at once: a message a token, over at most two hops. Named
+    GPUs are fast, so each token of a load may also pass all workers.
     """
     sent, before = simulation.network.sent, simulation.sent_before
     simulation.sent_before = sent
     since_s = simulation.clock.now_s - 1.0
     awaited = sum(each.asked for each in simulation.answers() if each.ended_s is None or each.ended_s > since_s)
-    rate = (sent - before - 2 * awaited) / len(simulation.sites)
+    tokens, tokens_before = sum(client.tokens for client in simulation.clients), simulation.tokens_before
+    simulation.tokens_before = tokens
+    tokens += sum(each.answer_tokens for client in simulation.clients for each in client.open) - tokens_before
+    rate = (sent - before - 2 * awaited - tokens * (4 + 2 * len(simulation.floor.workers))) / len(simulation.sites)
     if rate > MAX_MESSAGES:
         yield f"{rate:.0f} messages a second for each site"
 
@@ -355,7 +371,7 @@ def sites_are_awake_for_a_reason(simulation: CheckedRun) -> Iterator[str]:
     now_s, switches = simulation.clock.now_s, simulation.switches
     if not switches.machines:
         return
-    is_faulty = any(fault.at_s <= now_s <= fault.ends_s for fault in simulation.scenario.faults)
+    is_faulty = bool(simulation.injector.active)
     is_asked = any(each.process.alive and not each.is_pausing for each in simulation.users)
     if is_faulty or is_asked or any(each.process.alive and each.unanswered() for each in simulation.accounts):
         simulation.needed_s = now_s
@@ -368,45 +384,10 @@ def sites_are_awake_for_a_reason(simulation: CheckedRun) -> Iterator[str]:
 
 def budgets_hold(simulation: CheckedRun) -> Iterator[str]:
     """Woken machines cost no more than the budget and one site's idle time. A run is shorter than a day."""
-    switches, budget = simulation.switches, simulation.scenario.budget_per_day or 0.0
+    switches, budget = simulation.switches, simulation.settings.budget_per_day or 0.0
     margin = max((each.price_per_hour * each.idle_s / 3600 for each in switches.machines.values()), default=0.0)
     if (cost := switches.cost(woken=True)) > budget + margin:
         yield f"woken sites have cost {cost:.3f}, and the budget is {budget:.3f}"
-
-
-def answers_take_the_quickest_way_back(simulation: CheckedRun) -> Iterator[str]:
-    """No job is down much longer than the quickest way back takes, from the time when its sites last changed."""
-    world, now_s = simulation.world.weights, simulation.clock.now_s
-    if world is None:
-        return
-    for job in (each.job for each in _served(simulation)):
-        if job.is_ready and job.plan is not None:
-            simulation.served[job.id] = job.plan
-        troubled = {site for site in simulation.sites if not simulation.calm(job.owner, site)}
-        # A site that still answers may rightly be tried, so only those that are surely gone leave a sure way.
-        is_sure = not any(simulation.sites[site].runs for site in troubled) and all(
-            simulation.calm(*pair) for pair in combinations(simulation.sites.keys() - troubled, 2)
-        )
-        if (
-            any(ring.is_ready for ring in job.rings)
-            or job.id not in simulation.served
-            or not is_sure
-            or job.ownership.dormant
-        ):
-            simulation.due_s.pop(job.id, None)
-            continue
-        free_bytes = {
-            name: site.memory_bytes for name, site in simulation.sites.items() if site.stays and name not in troubled
-        }
-        for other in (each.job for each in _served(simulation) if each.job.id != job.id):
-            free_bytes = {site: size - other.held_bytes.get(f"{site}/gpu0", 0) for site, size in free_bytes.items()}
-        way_s = quickest_s(world, simulation.served[job.id], free_bytes, may_move=not job.confines_prompts)
-        due_s, sites = simulation.due_s.get(job.id, (math.inf, set()))
-        due_s = min(due_s if sites <= free_bytes.keys() else math.inf, now_s + WAY_BACK_FACTOR * way_s + WAY_BACK_S)
-        simulation.due_s[job.id] = due_s, set(free_bytes)
-        if now_s > due_s:
-            doing = job.waiting or job.progress.steps
-            yield f"job {job.id} is still down, although a way back of {way_s:.0f} s has been there: {doing}"
 
 
 def disks_follow_the_rules(simulation: CheckedRun) -> Iterator[str]:
@@ -469,12 +450,13 @@ def one_owner_a_job(simulation: CheckedRun) -> Iterator[str]:
 
 
 def users_are_served(simulation: CheckedRun) -> Iterator[str]:
-    """Every user has had a complete answer to a request sent after the last fault."""
+    """Every user has had a complete answer to a request sent after the last fault, and all loads have ended."""
     for user in simulation.users:
         if not user.served_since(simulation.healed_s):
             last = [*user.errors, *(answer.error for answer in user.answers if answer.error is not None)][-1:]
             waits = simulation.clock.now_s - simulation.healed_s
             yield f"{user.name} has had no answer for {waits:.0f} s after the last fault; last: {last}"
+    yield from (f"a request of {client.name} has no end" for client in simulation.clients if client.open)
 
 
 def wanted_models_answer_everyone(simulation: CheckedRun) -> Iterator[str]:
@@ -576,10 +558,10 @@ def nothing_is_left(simulation: CheckedRun) -> Iterator[str]:
     for site in simulation.sites.values():
         if site.peer is not None:
             free = site.peer._service.load.free_bytes()
-            if any(size < site.memory_bytes for size in free.values()):
+            if any(free[device.name] < device.memory_bytes for device in simulation.floor.sites[site.name].devices):
                 yield f"{site.name} has not all of its memory back: {free}"
         # Processes for users' functions are kept for the next ones, and have tasks of their own.
-        if site.process is not None and site.process.tasks > site.idle_tasks and not simulation.scenario.tasks:
+        if site.process is not None and site.process.tasks > site.idle_tasks and not simulation.settings.tasks:
             yield f"the daemon of {site.name} has {site.process.tasks} tasks, and began with {site.idle_tasks}"
     for user in simulation.users:
         if user.process.alive:
@@ -611,7 +593,6 @@ ALWAYS: tuple[Check, ...] = (
     messages_are_bounded,
     sites_are_awake_for_a_reason,
     budgets_hold,
-    answers_take_the_quickest_way_back,
     disks_follow_the_rules,
 )
 HEALED: tuple[Check, ...] = (

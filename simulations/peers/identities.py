@@ -25,6 +25,8 @@ START_S: Final = 1_800_000_000.0
 #: The bytes of an encrypted datagram that have its kind, the gossip key, the sender's key and start, and the nonce.
 _NONCE: Final = slice(0, 27)
 CLUSTER: Final = "simulated"
+#: The user who submits and asks the jobs of a scenario. Only an administrator may give a job a priority.
+OPERATOR: Final = "operator"
 
 
 class Identities:
@@ -92,7 +94,8 @@ class Identities:
         called = self.clusters.get(address.partition(":")[0])
         if user and user not in self._tokens:
             authority = Authority.load(Path(self._folder.name, self.hub))
-            self._tokens[user] = authority.create_token(user, "execute", START_S, MAX_TOKEN_S).holder()
+            role = "administer" if user == OPERATOR else "execute"
+            self._tokens[user] = authority.create_token(user, role, START_S, MAX_TOKEN_S).holder()
         holder = self._tokens[user] if user else self._accounts.get(site)
         if called is None or holder is None:
             raise PeerUnreachable(f"no peer has run at {address} yet")

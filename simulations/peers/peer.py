@@ -108,7 +108,6 @@ class SimulatedSite:
         self.wrongly_evicted: list[str] = []
         self._world = world
         self._site = site
-        self.memory_bytes = sum(device.memory_bytes for device in site.devices)
         self._seeds = tuple(seeds)
         self._leave = trio.Event()
         self._server: VirtualServer | None = None

@@ -34,7 +34,7 @@ class SleepingMachine:
 
 
 class PoweredSites(Protocol):
-    """The parts of `simulations.peers.run.Simulation` that `PowerSwitches` needs."""
+    """The parts of a simulation that `PowerSwitches` needs."""
 
     clock: VirtualClock
     network: PeerNetwork

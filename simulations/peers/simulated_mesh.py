@@ -1,4 +1,4 @@
-"""Simulated sites on one virtual network. A drawn seed and a scenario file each run their users and faults on it."""
+"""Simulated sites on one virtual network."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ from topology.weights.disks import Disks
 
 #: What jobs run unless a scenario says otherwise: 8 GiB of weights in 16 layers.
 MODEL = ModelSpec("toy", 16, 4096, 32, 8, 128, 14336, 32000, False, "bfloat16", 4096)
-#: The calibrations of the devices in drawn scenarios. With the first, a layer of `MODEL` takes 4 ms for a token.
+#: The calibrations of the devices in toy scenarios. With the first, a layer of `MODEL` takes 4 ms for a token.
 DECODING = Decoding(layer_s=5e-4, row_s=1e-8, bandwidth=1.5e11, flops=5e12)
 LARGE_DECODING = Decoding(layer_s=5e-5, row_s=1e-9, bandwidth=1e12, flops=2e14)
 #: How long a helper process takes for a plan.
@@ -178,7 +178,7 @@ async def at_once(work: Callable[[], None]) -> None:
 
 
 def toy_site(name: str, memory_bytes: int, model: ModelSpec) -> Site:
-    """The site of a drawn scenario, with one device. A model with larger layers gets a data centre's GPU."""
+    """The site of a toy scenario, with one device. A model with larger layers gets a data centre's GPU."""
     decoding = DECODING if model.layer_bytes <= MODEL.layer_bytes else LARGE_DECODING
     device = Device(
         name="gpu0",

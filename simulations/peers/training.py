@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from typing import Any, Final
 
 import trio
@@ -14,7 +15,7 @@ from mesh.wire.v1 import mesh_pb2
 from simulations.peers.user import Client, SimulatedUser
 
 #: A short training of a few sites. Each round takes a second or two.
-ASKED: Final = {
+ASKED: Final[Mapping[str, Any]] = {
     "name": "toy.py",
     "function": "make",
     "data": "",
@@ -41,8 +42,9 @@ class TrainingUser(SimulatedUser):
         return any(ended_s > when_s for ended_s in self._ended_s)
 
     async def _use(self, client: Client) -> None:
+        asked = {**ASKED, "options": {**ASKED["options"], "devices": 1}}  # no simulated worker is one of several ranks
         spec = mesh_pb2.TrainSpec(
-            program=b"toy", asked_json=json.dumps(ASKED), constraints_json=json.dumps({"max_sites": SITES})
+            program=b"toy", asked_json=json.dumps(asked), constraints_json=json.dumps({"max_sites": SITES})
         )
         while not self._closing.is_set():
             if await self._find(client) is None:

@@ -24,7 +24,7 @@ from simulations.peers.tokens import BREAKS, CRASHES, FAILS, FIRST_TOKEN, VOCABU
 from simulations.peers.virtual.calls import VirtualCredentials
 from simulations.peers.virtual.process import VirtualProcess
 
-#: The name of the only model.
+#: The name of the model that these users submit.
 MODEL_NAME = "toy"
 #: How long users wait for a token, and for a job to be ready.
 IDLE_S, WAIT_S = 30.0, 60.0
@@ -52,11 +52,14 @@ class RequestOutcome:
     poison: int = 0
     #: Whether the end of the run has killed its user. The tokens that arrived must still be right.
     is_abandoned: bool = False
+    model: str = MODEL_NAME
+    #: See `simulations.peers.tokens.next_token`.
+    repeats: bool = True
 
     _right: int = 0
 
     def __post_init__(self) -> None:
-        self._expected = tokens_of(MODEL_NAME, self.prompt, self.asked)
+        self._expected = tokens_of(self.model, self.prompt, self.asked, repeats=self.repeats)
 
     @property
     def wrong(self) -> str:
@@ -140,7 +143,10 @@ class SimulatedUser:
         self.at_once = 1
         #: The mean length of the gaps that the user leaves now and then; 0 for none.
         self.gap_s = 0.0
-        #: See `Scenario.long_prompts`.
+        #: The model of the user's job, and whether it repeats itself.
+        self.model = MODEL_NAME
+        self.repeats = True
+        #: See `SimulatorSettings.long_prompts`.
         self.long_prompts = 0
         self.is_pausing = False
         #: The constraints of the user's jobs, unless no plan meets them.
@@ -155,6 +161,11 @@ class SimulatedUser:
         #: The ids of all jobs that the user has had.
         self._jobs: set[str] = set()
         self._closing = trio.Event()
+
+    def adopt(self, job: str) -> None:
+        """Keep the job with this id running, which was submitted in the user's name."""
+        self.wanted = self._job = job
+        self._jobs.add(job)
 
     def close(self) -> None:
         """Cancel the job, and send no more requests."""
@@ -213,9 +224,9 @@ class SimulatedUser:
         users = [*self.guests, MEMBERS] if self.guests and self.is_account else self.guests
         if self.constraints:
             with suppress(PlanError):
-                return await client.submit(MODEL_NAME, "auto", {"concurrency": 4, **self.constraints}, users=users)
+                return await client.submit(self.model, "auto", {"concurrency": 4, **self.constraints}, users=users)
         try:
-            return await client.submit(MODEL_NAME, "auto", {"concurrency": 4}, users=users)
+            return await client.submit(self.model, "auto", {"concurrency": 4}, users=users)
         except PlanError as error:
             if self.submits_again and not self._jobs and "held now" in str(error):
                 await self._clean_up(client)  # a submission that got no reply may hold the memory
@@ -262,7 +273,7 @@ class SimulatedUser:
             raise failed[0]
 
     async def _ask(self, job: aio.Job) -> None:
-        chance = self._chance
+        chance, now_s = self._chance, self._network.clock.now_s
         prompt = [chance.randrange(FIRST_TOKEN, VOCABULARY) for _ in range(chance.randrange(1, 40))]
         if self.answers and not self.answers[-1].poison and chance.random() < SHARED_PREFIXES:
             earlier = [*self.answers[-1].prompt, *self.answers[-1].tokens]
@@ -272,9 +283,8 @@ class SimulatedUser:
         poison = chance.choice((BREAKS, CRASHES, FAILS)) if self._poisons and chance.random() < 0.4 else 0
         if poison:
             prompt.append(poison)
-        answer = RequestOutcome(
-            self.name, prompt, chance.randrange(3, self._tokens), self._network.clock.now_s, poison=poison
-        )
+        asked = chance.randrange(3, self._tokens)
+        answer = RequestOutcome(self.name, prompt, asked, now_s, poison=poison, model=self.model, repeats=self.repeats)
         self.answers.append(answer)
         try:
             options: Options = {"max_tokens": answer.asked, "ignore_eos": True}

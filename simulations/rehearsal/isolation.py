@@ -45,7 +45,7 @@ def simulation(scenario: MeshScenario, seed: int, record: Path | None = None) ->
 
 def _simulate(channel: Channel, scenario: MeshScenario, seed: int, record: Path | None) -> Observations:
     # Only the child needs the daemon's code.
-    from simulations.peers.seeds import quiet
+    from simulations.peers.virtual.process import quiet
     from simulations.rehearsal.virtual import simulate
 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from mesh.scenarios import build_scenario
 from simulations.peers.virtual.process import chance_of
-from simulations.rehearsal.observations import Observations
+from simulations.rehearsal.observations import Observations, Violation
 from simulations.rehearsal.virtual import simulate
 from simulations.rehearsal.words import described
 from topology import Device, Link, Plan, Site, partition
@@ -153,13 +153,17 @@ def share_of_best(scenario: MeshScenario, seen: Observations) -> float:
 
 
 def main(first: int, end: int) -> int:
-    """Run a range of seeds, and print a line for each. Returns 1 if any breaks the invariant."""
-    shares = []
+    """Run a range of seeds, and print a line for each. Returns 1 if any breaks this invariant or another."""
+    shares: list[float] = []
+    wrongs: list[Violation] = []
     for seed in range(first, end):
         scenario = draw(seed)
-        shares.append(share_of_best(scenario, simulate(scenario, seed)))
+        seen = simulate(scenario, seed)
+        shares.append(share_of_best(scenario, seen))
+        wrongs += (violation for violation in seen.violations if not violation.known_as)
         sys.stdout.write(f"seed {seed}, {described(scenario.faults[0])}: {shares[-1]:.2f} of the informed rate\n")
-    return int(any(share < MIN_SHARE for share in shares))
+    sys.stdout.writelines(f"{wrong.check}: {wrong.what}\n" for wrong in wrongs)
+    return int(bool(wrongs) or any(share < MIN_SHARE for share in shares))
 
 
 if __name__ == "__main__":

@@ -9,6 +9,8 @@ import trio
 
 from mesh.client import aio
 from mesh.errors import MeshError
+from simulations.peers.client_log import ClientLog, OpenRequest
+from simulations.peers.identities import OPERATOR
 from simulations.peers.simulated_mesh import SimulatedMesh
 from simulations.peers.tokens import FIRST_TOKEN, VOCABULARY, tokens_of
 from simulations.peers.user import Client
@@ -17,8 +19,6 @@ from simulations.rehearsal.observations import ObservedRequest
 from simulations.rehearsal.virtual_observer import VirtualObserver
 from topology.scenario import ScenarioLoad
 
-#: The user who submits and asks. With a token, a client may turn to any peer.
-USER: Final = "operator"
 #: How long a stream waits after a failed request.
 RETRY_S: Final = 1.0
 
@@ -26,7 +26,8 @@ RETRY_S: Final = 1.0
 class VirtualLoad:
     """The client of one `load`. It connects at once, and sends requests to the job `job_id` after `begin`.
 
-    It runs on a machine of its own beside its site's peer, so it outlives that peer, and then turns to another.
+    It runs on a machine of its own beside its site's peer, so it outlives that peer, and then turns to another. Its
+    token lets it do that.
     """
 
     def __init__(
@@ -40,8 +41,7 @@ class VirtualLoad:
         number: int,
     ) -> None:
         self.is_connected = False
-        #: The exception that has ended the client, if any.
-        self.error: BaseException | None = None
+        self.log = ClientLog(f"the client at {load.site}", load.site, job_id)
         self._mesh = mesh
         self._load = load
         self._number = number
@@ -60,10 +60,10 @@ class VirtualLoad:
         self.process.call(self._begun.set)
 
     def _ended(self, error: BaseException | None) -> None:
-        self.error = error
+        self.log.fault = error
 
     async def _run(self) -> None:
-        client = Client(self._mesh.identities, self.process, self._chance, USER, at=self._load.site)
+        client = Client(self._mesh.identities, self.process, self._chance, OPERATOR, at=self._load.site)
         try:
             job = await client.job(self._job_id)
             self.is_connected = True
@@ -96,16 +96,23 @@ class VirtualLoad:
         observer.seen.requests.append(request)
         offset_s = request.began_s - trio.current_time()  # time that is skipped meanwhile is no gap in the answer
         tokens: list[int] = []
+        log, clock = self.log, self._mesh.clock
+        waiting = OpenRequest(clock.now_s, len(prompt), load.answer_tokens)
+        log.open.append(waiting)
         try:
             async with job.stream(prompt, max_tokens=load.answer_tokens, ignore_eos=True) as stream:
                 async for chunk in stream:
                     tokens += chunk.token_ids
                     request.tokens_s += [trio.current_time() + offset_s] * len(chunk.token_ids)
+                    log.note_tokens(waiting, len(chunk.token_ids), clock.now_s)
         except MeshError as error:
             request.error = str(error)
+            log.errors[request.error] = error
         else:
             model = observer.jobs[self._job_id].model.name
             if tokens != tokens_of(model, prompt, load.answer_tokens, repeats=False):
                 request.error = "its tokens are not those of an undisturbed answer"
+                log.has_wrong_answer = True
+        log.open.remove(waiting)
         request.ended_s = trio.current_time() + offset_s
         return not request.error

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Final, TypedDict
 
 import networkx as nx
 
 from mesh.config import PeerConfig
 from mesh.config.values import NO_DEVICE
+from mesh.errors import ConfigError
 from simulations.clock import VirtualClock
+from simulations.peers.settings import TOY_KEYS, SimulatorSettings, read_settings
 from simulations.peers.simulated_mesh import SimulatedMesh
 from simulations.peers.virtual.network import Note, PeerNetwork
 from simulations.peers.virtual.process import chance_of
@@ -19,33 +22,92 @@ from simulations.peers.workers.overheads import MEASURED
 from topology.model import ModelSpec
 from topology.network.encodings import LINE_RTT_S
 from topology.network.paths import UNMEASURED_BANDWIDTH
-from topology.scenario import MeshScenario
+from topology.scenario import FaultAction, MeshScenario
 from topology.snapshot import Link, Site, Snapshot
 from topology.weights.disks import Disks, layers_by_site
 from topology.weights.estimate import READ_BYTES_PER_S
 
 #: A packet takes up to this share longer than its link's latency.
 JITTER: Final = 0.03
+#: A toy draws its one-way latencies from this range, and its jitter up to this share.
+TOY_LATENCY_S, TOY_JITTER = (0.001, 0.08), 0.3
 #: The settings that real peers have by default.
 _REGION: Final = PeerConfig.model_fields["region"].default
 _RELAY_MBPS: Final = PeerConfig.model_fields["relay_mbps"].default
 
 
-def build_mesh(scenario: MeshScenario, seed: int, note: Note | None = None) -> SimulatedMesh:
-    """Build the mesh of a scenario that has jobs. No peer runs yet."""
-    sites = [_as_started(site) for site in scenario.snapshot.sites]
-    links = _open_links(scenario.snapshot)
-    latency_s = {pair: link.rtt_s / 2 for pair, link in links.items()}
-    network = PeerNetwork(VirtualClock(), chance_of(seed, "network"), latency_s, jitter=JITTER, note=note)
-    network.bandwidths = {pair: link.bandwidth for pair, link in links.items()}
-    network.losses = {pair: link.loss for pair, link in links.items() if link.loss}
-    # Every site joins by its neighbour on the way to the hub.
-    hub = scenario.jobs[0].owner
-    graph: nx.Graph[str] = nx.Graph(list(links))
-    graph.add_node(hub)
-    parents = dict(nx.bfs_predecessors(graph, hub))
-    joins = {site.name: [parents.get(site.name, hub)] for site in sites}
-    mesh = SimulatedMesh(seed, network, sites, hub=hub, joins=joins)
+class Layout(TypedDict):
+    """The arguments of `SimulatedMesh`."""
+
+    network: PeerNetwork
+    sites: Sequence[Site]
+    hub: str
+    joins: Mapping[str, Sequence[str]]
+
+
+def settings_of(scenario: MeshScenario) -> SimulatorSettings:
+    """A scenario's settings for the simulator. Raises ConfigError if they do not suit its sites and jobs."""
+    try:
+        settings = read_settings(scenario.simulator)
+    except ConfigError as error:
+        raise error.within("simulator") from None
+    if absent := settings.sites - {site.name for site in scenario.snapshot.sites}:
+        raise ConfigError(f"simulator: no site is named {', '.join(sorted(absent))}")
+    if scenario.jobs and (keys := sorted(scenario.simulator.keys() & TOY_KEYS)):
+        raise ConfigError(f"simulator: {keys[0]} is for a scenario without jobs")
+    open_sites = [name for name in first_sites(scenario) if name not in settings.routers]
+    if not open_sites or (scenario.jobs and scenario.jobs[0].owner not in open_sites):
+        hub = f"{scenario.jobs[0].owner}, the first job's owner," if scenario.jobs else "one site"
+        raise ConfigError(f"{hub} has to be there from the beginning, and behind no router")
+    return settings
+
+
+def first_sites(scenario: MeshScenario) -> list[str]:
+    """The sites that are there from the beginning. The others join later."""
+    later = {name for fault in scenario.faults if fault.action is FaultAction.JOIN for name in fault.sites}
+    return [site.name for site in scenario.snapshot.sites if site.name not in later]
+
+
+def layout_of(scenario: MeshScenario, settings: SimulatorSettings, seed: int, note: Note | None) -> Layout:
+    """The sites of a scenario, their network, and how they find each other."""
+    chance, sites = chance_of(seed, "network"), [_as_started(site) for site in scenario.snapshot.sites]
+    names = [site.name for site in sites]
+    open_sites = [name for name in first_sites(scenario) if name not in settings.routers]
+    if scenario.jobs:
+        links, hub = _open_links(scenario.snapshot), scenario.jobs[0].owner
+        latency_s = {pair: link.rtt_s / 2 for pair, link in links.items()}
+        network = PeerNetwork(VirtualClock(), chance, latency_s, jitter=JITTER, note=note)
+        network.bandwidths = {pair: link.bandwidth for pair, link in links.items()}
+        network.losses = {pair: link.loss for pair, link in links.items() if link.loss}
+        # Every site joins by its neighbour on the way to the hub.
+        graph: nx.Graph[str] = nx.Graph(list(links))
+        graph.add_node(hub)
+        parents = dict(nx.bfs_predecessors(graph, hub))
+        joins = {name: [parents.get(name, hub)] for name in names}
+    else:
+        latency_s = {(a, b): chance.uniform(*TOY_LATENCY_S) for a in names for b in names if a < b}
+        latency_s |= {(b, a): seconds for (a, b), seconds in latency_s.items()}
+        network = PeerNetwork(VirtualClock(), chance, latency_s, jitter=chance.uniform(0.0, TOY_JITTER), note=note)
+        hub, joins = open_sites[0], dict.fromkeys(names, open_sites[:2])
+    network.routers = settings.routers
+    return Layout(network=network, sites=sites, hub=hub, joins=joins)
+
+
+def equip(mesh: SimulatedMesh, scenario: MeshScenario, settings: SimulatorSettings) -> None:
+    """Give a mesh its models, disks and peers' settings, before any peer runs."""
+    mesh.floor.recurrent = settings.recurrent
+    mesh.floor.draft_model = settings.draft_model
+    if scenario.jobs:
+        _equip_as_described(mesh, scenario)
+        return
+    mesh.floor.models = [settings.model]
+    if (setup := settings.weights) is not None:
+        mesh.world.weights = WeightsWorld(setup, mesh.network, mesh.sites)
+        mesh.world.weights.add(settings.model, setup.files_at, is_at_hub=bool(setup.hub_mbps))
+
+
+def _equip_as_described(mesh: SimulatedMesh, scenario: MeshScenario) -> None:
+    sites, network, links = mesh.floor.sites.values(), mesh.network, _open_links(scenario.snapshot)
     mesh.planner.rounds = False
     mesh.planner.local_bandwidths = {site.name: site.local_bandwidth for site in sites if len(site.devices) > 1}
     mesh.floor.models = list({job.model.name: plain(job.model) for job in scenario.jobs}.values())
@@ -64,7 +126,6 @@ def build_mesh(scenario: MeshScenario, seed: int, note: Note | None = None) -> S
             "relay_mbps": (site.relay_bandwidth / BYTES_PER_MBIT or _RELAY_MBPS) if site.relays else 0,
             "spare_weights": None if site.disk is None else site.disk.shares_spares,
         }
-    return mesh
 
 
 def plain(model: ModelSpec) -> ModelSpec:

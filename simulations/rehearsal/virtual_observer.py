@@ -67,8 +67,8 @@ class VirtualObserver:
 
     def look(self) -> None:
         """Record what no event tells: the weights that have travelled, and small changes of jobs."""
-        assert self._mesh.world.weights is not None
-        sent_bytes = self._mesh.world.weights.sent_bytes
+        weights = self._mesh.world.weights
+        sent_bytes = weights.sent_bytes if weights else self._sent_bytes
         for (source, target, is_spare), size_bytes in (sent_bytes - self._sent_bytes).items():
             sender = "" if source == HUB else source
             self.seen.transfers.append(ObservedTransfer(self.now_s, sender, target, size_bytes, is_spare))

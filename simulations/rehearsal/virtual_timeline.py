@@ -8,44 +8,60 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from mesh.protocol.job_states import JobState
+from simulations.peers.injector import InjectedFault, VirtualInjector
 from simulations.peers.simulated_mesh import SimulatedMesh
 from simulations.rehearsal.figures import jobs_at
 from simulations.rehearsal.quiet_time import MOVED_SETTLED_S, SETTLED_S, QuietPeriod, quiet_period
-from simulations.rehearsal.virtual_faults import VirtualFaults
 from simulations.rehearsal.virtual_observer import VirtualObserver
 from simulations.rehearsal.words import described
-from topology.scenario import FaultAction, MeshScenario, TimedFault
+from topology.scenario import FaultAction, MeshScenario
 
 #: Within this time after a transfer, its job has asked for the next one.
 NEXT_TRANSFER_S: Final = 15.0
+#: A process that these actions have stopped wakes by its own clock, which does not jump.
+_BY_OWN_CLOCK: Final = (FaultAction.FREEZE, FaultAction.SUSPEND)
 
 
 class _Change(NamedTuple):
     at_s: float
     begins: bool
-    fault: TimedFault
+    #: The fault's index in the scenario.
+    number: int
 
 
 class VirtualTimeline:
-    """The faults of a scenario that are still to begin or to end. `announce` is told of each that begins."""
+    """The faults of a scenario that are still to begin or to end.
+
+    `announce` is told of each fault that begins, and `on_end` is called when one has ended.
+    """
 
     def __init__(
-        self, scenario: MeshScenario, mesh: SimulatedMesh, observer: VirtualObserver, announce: Callable[[str], None]
+        self,
+        scenario: MeshScenario,
+        mesh: SimulatedMesh,
+        injector: VirtualInjector,
+        observer: VirtualObserver,
+        *,
+        announce: Callable[[str], None],
+        on_end: Callable[[], None],
     ) -> None:
         self._scenario = scenario
         self._mesh = mesh
+        self._injector = injector
         self._observer = observer
         self._announce = announce
-        self._faults = VirtualFaults(mesh)
-        changes = [_Change(fault.at_s, True, fault) for fault in scenario.faults]
-        changes += (_Change(fault.at_s + fault.for_s, False, fault) for fault in scenario.faults)
+        self._on_end = on_end
+        self._injected: dict[int, InjectedFault] = {}
+        changes = [_Change(fault.at_s, True, number) for number, fault in enumerate(scenario.faults)]
+        changes += (_Change(fault.at_s + fault.for_s, False, number) for number, fault in enumerate(scenario.faults))
         self._changes = deque(sorted(changes, key=lambda change: (change.at_s, change.begins)))
         self._changed_s = 0.0
         self._period: QuietPeriod | None = None
 
     def schedule(self, seconds: float) -> None:
         """Skip what is quiet, and then put the changes of the next `seconds` on the mesh's clock."""
-        self._skip()
+        if not self._scenario.simulator:  # its users are never quiet
+            self._skip()
         while self._changes and self._changes[0].at_s <= self._observer.now_s + seconds:
             change = self._changes.popleft()
             self._mesh.after(change.at_s - self._observer.now_s, self._apply, change)
@@ -53,10 +69,12 @@ class VirtualTimeline:
     def _apply(self, change: _Change) -> None:
         self._changed_s = change.at_s
         if change.begins:
-            self._announce(described(change.fault))
-            self._faults.begin(change.fault)
+            fault = self._scenario.faults[change.number]
+            self._announce(described(fault))
+            self._injected[change.number] = self._injector.begin(fault)
         else:
-            self._faults.end(change.fault)
+            self._injector.end(self._injected[change.number])
+            self._on_end()
 
     def _skip(self) -> None:
         seen, now_s = self._observer.seen, self._observer.now_s
@@ -81,9 +99,9 @@ class VirtualTimeline:
     def _settling_s(self) -> float:
         """How long the mesh has to stay as it is now before it counts as quiet."""
         first, latest = (jobs_at(self._observer.seen, at_s).values() for at_s in (0.0, math.inf))
-        # A frozen process wakes by its own clock.
-        thaws = any(fault.action == FaultAction.FREEZE and fault.for_s < math.inf for fault in self._faults.active)
+        active = self._injector.active
+        thaws = any(fault.action in _BY_OWN_CLOCK and fault.for_s < math.inf for fault in active)
         if thaws or not all(job.state == JobState.READY or job.covered_by for job in latest):
             return math.inf
         is_as_before = [job.plan and job.plan.index for job in first] == [job.plan and job.plan.index for job in latest]
-        return SETTLED_S if is_as_before and not self._faults.active else MOVED_SETTLED_S
+        return SETTLED_S if is_as_before and not active else MOVED_SETTLED_S

@@ -16,12 +16,10 @@ from playwright.sync_api import expect
 
 import mesh
 from simulations.drills.recording import recording
-from simulations.peers.faults import Fault
 from simulations.peers.identities import START_S
-from simulations.peers.records.recording import recorded
-from simulations.peers.run import Simulation
-from simulations.peers.scenario import Scenario
 from simulations.processes import MESH, Fleet, SiteSpec, wait_converged
+from simulations.seeds.faults import Fault
+from simulations.seeds.toy import Scenario
 from tests.support.e2e.browser import VIEWS, Tab, chromium
 from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, device
 
@@ -251,9 +249,8 @@ def test_a_stranger_is_asked_for_a_key(browser, fleet):
 
 def test_it_replays_a_simulation_with_why_a_job_waits_and_how_it_recovers(fleet, tiny_gguf, open_tab, tmp_path):
     crash = Fault("crash", 6, 8, ("s1",))
-    simulation = Simulation(Scenario(1, {"s0": 6.0, "s1": 6.0}, (crash,), users=1, faulty_s=20.0))
-    with recorded(simulation, tmp_path / "run.jsonl"):
-        simulation.run()
+    simulation = Scenario(1, {"s0": 6.0, "s1": 6.0}, (crash,), users=1, faulty_s=20.0).simulation()
+    simulation.run(record=tmp_path / "run.jsonl")
     # The model fits these sites in one way only, so other plans are added. The counts of drafts get a known ratio.
     others = fleet.job.mesh.plan(tiny_gguf, constraints={"context": 64}).to_dict()["alternatives"]
     told = (tmp_path / "run.jsonl").read_text().replace('"alternatives":[]', f'"alternatives":{json.dumps(others)}')
@@ -284,9 +281,8 @@ def test_it_replays_a_simulation_with_why_a_job_waits_and_how_it_recovers(fleet,
 
 def test_it_says_why_a_pair_is_relayed_and_what_would_help(fleet, open_tab, tmp_path):
     routers = {"s0": "home", "s1": "home", "s2": "symmetric"}
-    simulation = Simulation(Scenario(1, dict.fromkeys((*routers, "s3"), 6.0), users=1, faulty_s=10.0, routers=routers))
-    with recorded(simulation, tmp_path / "run.jsonl"):
-        simulation.run()
+    simulation = Scenario(1, dict.fromkeys((*routers, "s3"), 6.0), users=1, faulty_s=10.0, routers=routers).simulation()
+    simulation.run(record=tmp_path / "run.jsonl")
     tab = open_tab("Activity")
     tab.view.get_by_label("A recording").set_input_files(tmp_path / "run.jsonl")
     expect(tab.view.locator("header.top")).to_contain_text("simulated, seen from s0")

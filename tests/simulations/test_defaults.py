@@ -12,13 +12,12 @@ from mesh.daemon.owner.planning.sizing import STEADY_S
 from mesh.errors import PlanError, RequestError
 from mesh.protocol.advice import happening
 from mesh.wire.v1 import mesh_pb2
-from simulations.peers import scenario, stand_ins
-from simulations.peers.run import Simulation
-from simulations.peers.scenario import Scenario
+from simulations.peers import stand_ins
 from simulations.peers.tokens import tokens_of
 from simulations.peers.training import ASKED
 from simulations.peers.user import MODEL_NAME, Client, SimulatedUser
 from simulations.peers.virtual.process import chance_of, deterministic
+from simulations.seeds.toy import Scenario
 
 GIB = 1 << 30
 #: The model has 7.6 GiB with the least caches, and 8 GiB more with its whole context.
@@ -26,14 +25,9 @@ LONGEST = 131_072
 SHORT = {"context": 2048}
 
 
-@pytest.fixture(autouse=True)
-def long_model(monkeypatch):
-    monkeypatch.setattr(scenario, "MODEL", replace(stand_ins.MODEL, context=LONGEST))
-
-
 def play(memory_gib, script):
     """Run `script(simulation, clients)` on a mesh of these sites, while the simulator's checks watch."""
-    simulation = Simulation(Scenario(1, memory_gib, users=0))
+    simulation = Scenario(1, memory_gib, users=0, model=replace(stand_ins.MODEL, context=LONGEST)).simulation()
     done = []
 
     class Scripted(SimulatedUser):
@@ -50,13 +44,13 @@ def play(memory_gib, script):
             user = Scripted(simulation.identities, "user", next(iter(memory_gib)), chance_of(1, "user"))
             simulation.users.append(user)
             while not done and user.fault is None and simulation.clock.now_s < 900:
-                if not simulation._passes(simulation.clock.now_s + 1):
+                if not simulation.passes(simulation.clock.now_s + 1):
                     break
         finally:
-            simulation._end()
+            simulation.close()
     if user.fault is not None:
         raise user.fault
-    assert not simulation._wrongs and done
+    assert not simulation.wrongs and done
 
 
 async def ready(client, **constraints):

@@ -14,8 +14,7 @@ from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.rings import race
 from mesh.errors import NO_SOURCE, ModelError
 from simulations.peers import peer
-from simulations.peers.run import Simulation
-from simulations.peers.scenario import with_weights
+from simulations.seeds.toy import with_weights
 from tests.support.simulations.heavy import heavy
 from tests.support.simulations.sites import running
 
@@ -184,4 +183,4 @@ def test_a_first_download_from_the_hub_outlasts_an_outage_and_a_restart(monkeypa
     ],
 )
 def test_the_invariants_hold_at_users_sizes(seed):
-    assert not Simulation(with_weights(seed, 6, 90.0)).run().wrongs
+    assert not with_weights(seed, 6, 90.0).simulation().run().wrongs

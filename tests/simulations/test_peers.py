@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
 import pytest
 
 from mesh.errors import ConfigError
-from simulations.peers.faults import Fault
-from simulations.peers.run import RunOutcome, Simulation, Wrong, shrink
-from simulations.peers.scenario import Scenario, read
+from mesh.scenarios import build_scenario
+from simulations.rehearsal.observations import Observations, Violation
+from simulations.rehearsal.virtual import RunOutcome
+from simulations.seeds.faults import Fault
+from simulations.seeds.run import ScenarioSource, shrink
+from simulations.seeds.toy import Scenario
 from tests.support.simulations.planted import run
+from topology.scenario import FaultAction, TimedFault
 
 
 def test_every_run_of_a_seed_is_the_same():
@@ -20,33 +22,32 @@ def test_every_run_of_a_seed_is_the_same():
     assert one.figures["tokens"] > 0
 
 
-def test_a_file_describes_a_scenario_and_says_what_is_wrong_with_it(tmp_path):
+def test_a_toys_file_is_translated_into_a_scenario_and_says_what_is_wrong_with_it(tmp_path):
     path = tmp_path / "scenario.toml"
     path.write_text(
         '[memory_gib]\nhere = 8\nthere = 8\n[[faults]]\nkind = "crash"\nat_s = 3\nfor_s = 2\nsites = ["there"]'
     )
-    assert read(path, 7).faults == (Fault("crash", 3, 2, ("there",)),)
+    scenario = build_scenario(ScenarioSource(path).document(7))
+    assert scenario.faults == (TimedFault(FaultAction.KILL, "there", ("there",), 3, 2),)
+    assert scenario.simulator == {"seed": 7, "users": 2}
     path.write_text(path.read_text().replace('sites = ["there"]', 'sites = ["nowhere"]'))
     with pytest.raises(ConfigError, match=r"scenario.toml: nowhere: such a site is not in memory_gib"):
-        read(path, 7)
+        ScenarioSource(path).document(7)
 
 
-def test_shrinking_leaves_the_fewest_faults_that_fail_the_same_check(monkeypatch):
-    faults = tuple(Fault("crash", at_s, 1, ("s0",)) for at_s in range(11))
+def test_shrinking_leaves_the_fewest_faults_that_fail_the_same_check():
+    def play(document):
+        found = sum(fault in document["faults"] for fault in (2, 9))
+        wrongs = [[], [Violation("another", 0, "")], [Violation("the first", 0, "")]][found]
+        return RunOutcome(Observations(violations=wrongs), "")
 
-    def simulation(scenario):
-        found = sum(fault in scenario.faults for fault in (faults[2], faults[9]))
-        wrongs = [[], [Wrong("another", 0, "")], [Wrong("the first", 0, "")]][found]
-        return SimpleNamespace(run=lambda: RunOutcome(scenario, wrongs, ""))
-
-    monkeypatch.setattr("simulations.peers.run.Simulation", simulation)
-    assert shrink(Scenario(0, {"s0": 8}, faults)).scenario.faults == (faults[2], faults[9])
-    assert shrink(Scenario(0, {"s0": 8}, faults[3:9])).scenario.faults == faults[3:9]  # nothing is wrong
+    assert shrink({"faults": [*range(11)]}, play)[0] == {"faults": [2, 9]}
+    assert shrink({"faults": [*range(3, 9)]}, play)[0] == {"faults": [*range(3, 9)]}  # nothing is wrong
 
 
 def test_a_job_that_waits_for_room_goes_on_at_a_site_that_joins():
     faults = Fault("power", 10, 20, ("s1",)), Fault("join", 14, 0, ("new",))
-    simulation = Simulation(Scenario(5, dict.fromkeys(("s0", "s1", "new"), 6.0), faults, users=1, faulty_s=30.0))
+    simulation = Scenario(5, dict.fromkeys(("s0", "s1", "new"), 6.0), faults, users=1, faulty_s=30.0).simulation()
     assert not simulation.run().wrongs
     ended_s = [answer.ended_s for answer in simulation.answers() if answer.error is None]
     assert not any(11 < at_s < 14 for at_s in ended_s) and any(14 < at_s < 30 for at_s in ended_s)
@@ -63,7 +64,7 @@ def test_a_job_that_waits_for_room_goes_on_at_a_site_that_joins():
 @pytest.mark.in_ci(rows=1)
 def test_owners_may_be_lost_and_requests_are_not(fault):
     memory_gib = dict.fromkeys(("s0", "s1", "s2", "s3", "s4"), 6.0)
-    simulation = Simulation(Scenario(3, memory_gib, (fault,), users=2, faulty_s=45.0))
+    simulation = Scenario(3, memory_gib, (fault,), users=2, faulty_s=45.0).simulation()
     assert not simulation.run().wrongs
     assert not [answer.error for answer in simulation.answers() if answer.error is not None]
 
@@ -73,7 +74,7 @@ def test_owners_may_be_lost_and_requests_are_not(fault):
 def test_sites_that_restart_one_after_the_other_lose_no_long_answer(gib, users):
     leaves = Fault("leave", 30, 1, ("s1",)), Fault("leave", 62, 1, ("s0",))
     scenario = Scenario(users, {"s0": gib, "s1": gib}, leaves, users=users, faulty_s=104.0, tokens=500)
-    simulation = Simulation(scenario)
+    simulation = scenario.simulation()
     assert not simulation.run().wrongs
     assert not [answer.error for answer in simulation.answers() if answer.error is not None]
 
@@ -82,8 +83,8 @@ def test_a_recurrent_model_with_a_mirror_drafts_through_losses():
     faults = Fault("worker", 12, 1, ("s1",)), Fault("crash", 18, 3, ("s2",))
     mirrored = {"standbys": 1, "mirror": True}
     memory_gib = dict.fromkeys(("s0", "s1", "s2", "s3"), 6.0)
-    scenario = Scenario(1, memory_gib, faults, 1, 24.0, tokens=400, constraints=mirrored, recurrent=True)
-    outcome = Simulation(scenario).run()
+    scenario = Scenario(1, memory_gib, faults, users=1, faulty_s=24.0, tokens=400, constraints=mirrored, recurrent=True)
+    outcome = scenario.simulation().run()
     assert not outcome.wrongs
     assert outcome.figures["accepted_drafts"] and outcome.figures["mirrors"]
 
@@ -92,8 +93,10 @@ def test_draft_trees_keep_the_text_through_losses():
     faults = Fault("worker", 12, 1, ("s1",)), Fault("crash", 18, 3, ("s2",))
     mirrored = {"standbys": 1, "mirror": True}
     memory_gib = dict.fromkeys(("s0", "s1", "s2", "s3"), 6.0)
-    scenario = Scenario(1, memory_gib, faults, 1, 24.0, tokens=400, constraints=mirrored, draft_model=True)
-    outcome = Simulation(scenario).run()
+    scenario = Scenario(
+        1, memory_gib, faults, users=1, faulty_s=24.0, tokens=400, constraints=mirrored, draft_model=True
+    )
+    outcome = scenario.simulation().run()
     assert not outcome.wrongs
     assert outcome.figures["accepted_branches"] and outcome.figures["mirrors"]
 
@@ -101,7 +104,7 @@ def test_draft_trees_keep_the_text_through_losses():
 def test_sites_train_on_when_one_and_the_owner_are_lost():
     memory_gib = dict.fromkeys(("s0", "s1", "s2", "s3"), 6.0)
     faults = Fault("worker", 7, 1, ("s1",)), Fault("crash", 8, 3, ("s3",))
-    outcome = Simulation(Scenario(5, memory_gib, faults, users=0, faulty_s=25.0, trains=True)).run()
+    outcome = Scenario(5, memory_gib, faults, users=0, faulty_s=25.0, trains=True).simulation().run()
     assert not outcome.wrongs
     assert outcome.figures["rounds"] >= 12  # two trainings, one of them at two owners
 
@@ -109,7 +112,7 @@ def test_sites_train_on_when_one_and_the_owner_are_lost():
 def test_tasks_end_once_with_the_right_result_while_sites_are_lost():
     memory_gib = dict.fromkeys(("s0", "s1", "s2", "s3"), 6.0)
     faults = Fault("crash", 8, 3, ("s1",)), Fault("cut-off", 14, 8, ("s0",))
-    outcome = Simulation(Scenario(5, memory_gib, faults, users=0, faulty_s=25.0, tasks=True)).run()
+    outcome = Scenario(5, memory_gib, faults, users=0, faulty_s=25.0, tasks=True).simulation().run()
     assert not outcome.wrongs
     assert outcome.figures["tasks"] > 20
 
@@ -119,7 +122,7 @@ def test_tasks_end_once_with_the_right_result_while_sites_are_lost():
 def test_whoever_asks_while_a_job_has_no_owner_waits_for_the_next_one(kind, for_s):
     memory_gib = dict.fromkeys(("s0", "s1", "s2", "s3"), 6.0)
     lost = Fault(kind, 14, for_s, ("s0",))
-    simulation = Simulation(Scenario(5, memory_gib, (lost,), users=1, visitors=3, faulty_s=23.0))
+    simulation = Scenario(5, memory_gib, (lost,), users=1, visitors=3, faulty_s=23.0).simulation()
     assert not simulation.run().wrongs
     visitors = [user for user in simulation.users if user.name != "user0"]
     assert not [error for user in visitors for error in user.errors]
@@ -129,7 +132,7 @@ def test_whoever_asks_while_a_job_has_no_owner_waits_for_the_next_one(kind, for_
 def test_a_client_whose_peer_vanishes_without_a_word_is_served_by_another_one_within_seconds():
     memory_gib = dict.fromkeys(("s0", "s1", "s2", "s3"), 6.0)
     stopped = Fault("freeze", 14, 9, ("s3",), 0.0)
-    simulation = Simulation(Scenario(5, memory_gib, (stopped,), users=1, visitors=1, faulty_s=23.0))
+    simulation = Scenario(5, memory_gib, (stopped,), users=1, visitors=1, faulty_s=23.0).simulation()
     assert not simulation.run().wrongs
     visitor = simulation.users[-1]
     assert visitor.site == "s3" and not visitor.errors
@@ -140,7 +143,7 @@ def test_a_client_whose_peer_vanishes_without_a_word_is_served_by_another_one_wi
 @pytest.mark.parametrize("other", ["s1", "s2"])
 def test_a_successor_does_not_wait_for_an_earlier_one_that_has_restarted_with_the_owner(other):
     both = Fault("crash", 10, 0, ("s0", other))
-    simulation = Simulation(Scenario(1, dict.fromkeys(("s0", "s1", "s2"), 6.0), (both,), users=1, faulty_s=14.0))
+    simulation = Scenario(1, dict.fromkeys(("s0", "s1", "s2"), 6.0), (both,), users=1, faulty_s=14.0).simulation()
     left, has = simulation.sites["s2" if other == "s1" else "s1"], []
     simulation.clock.at(13.5, lambda: has.extend(left.registry))
     assert not simulation.run().wrongs
@@ -149,6 +152,6 @@ def test_a_successor_does_not_wait_for_an_earlier_one_that_has_restarted_with_th
 
 def test_users_leave_only_when_a_peer_that_was_still_leaving_is_back():
     late = Fault("leave", 9.9, 0.1, ("s0",))
-    simulation = Simulation(Scenario(1, dict.fromkeys(("s0", "s1", "s2"), 6.0), (late,), users=1, faulty_s=10.0))
+    simulation = Scenario(1, dict.fromkeys(("s0", "s1", "s2"), 6.0), (late,), users=1, faulty_s=10.0).simulation()
     assert not simulation.run().wrongs
     assert simulation.sites["s0"].starts == 2 and simulation.clock.now_s < late.ends_s

@@ -2,19 +2,16 @@
 
 import json
 
-from simulations.peers.faults import Fault
-from simulations.peers.records.recording import recorded
-from simulations.peers.run import Simulation
-from simulations.peers.scenario import Scenario
+from simulations.seeds.faults import Fault
+from simulations.seeds.toy import Scenario
 
 
 def test_a_recording_changes_nothing_of_the_run_and_outlives_the_site_that_it_follows(tmp_path):
     memory_gib = dict.fromkeys(("s0", "s1", "s2"), 6.0)
     scenario = Scenario(3, memory_gib, (Fault("crash", 8, 6, ("s0",)),), users=1, faulty_s=15.0)
-    simulation, path = Simulation(scenario), tmp_path / "run.jsonl"
-    with recorded(simulation, path):
-        outcome = simulation.run()
-    assert outcome == Simulation(scenario).run()
+    simulation, path = scenario.simulation(), tmp_path / "run.jsonl"
+    outcome = simulation.run(record=path)
+    assert outcome == scenario.simulation().run()
     lines = [json.loads(line) for line in path.read_text().splitlines()]
     assert lines[0] == [lines[1][0], "format", 1]
     assert [document["site"] for _, topic, document in lines if topic == "here"] == ["s0", "s1"]

@@ -14,10 +14,8 @@ from mesh.errors import ModelError, NotAllowed, PeerUnreachable, PlanError
 from mesh.wire.v1 import peer_pb2
 from mesh.wire.v1.mesh_pb2 import DrainRequest
 from simulations.peers import peer
-from simulations.peers.faults import Fault
-from simulations.peers.run import Simulation
-from simulations.peers.scenario import Scenario
-from simulations.peers.virtual.network import Trouble
+from simulations.seeds.faults import Fault
+from simulations.seeds.toy import Scenario
 from tests.support.simulations.sites import SITES, running
 
 LISTED = {"model": "toy", "name": "house", "constraints": {"context": 512}, "users": ["ada"]}
@@ -311,12 +309,9 @@ def test_a_served_model_outlasts_its_requests_and_returns_with_the_site_that_it_
 def test_a_site_that_was_cut_off_yields_to_the_owner_within_seconds(names, gib, constraints, cut_off):
     with running(names, gib) as mesh:
         job = mesh.submit(constraints)
-        fault = Fault("cut-off", mesh.simulation.clock.now_s, 20, (cut_off,))  # for the checks to know of it
-        mesh.simulation.scenario = replace(mesh.simulation.scenario, faults=(fault,))
-        mesh.simulation.network.trouble("router", Trouble(frozenset(cut_off), blocked=True))
+        mesh.begin("cut-off", 20, cut_off)
         mesh.wait(20)
         assert {each.owner for each in mesh.jobs()} == {"a", cut_off}
-        mesh.simulation.network.heal()
         mesh.until(lambda: len(mesh.jobs()) == 1, 12)
         assert mesh.served() is job and mesh.answers(cut_off, job)
 
@@ -375,7 +370,12 @@ def test_a_served_model_whose_files_fail_in_a_recovery_waits_and_returns_with_th
 @pytest.mark.parametrize(("kind", "site"), [("year", "a"), ("year", "b"), ("date", "a"), ("address", "b")])
 def test_a_model_answers_every_account_after_a_jump_of_the_clock_or_a_move(kind, site):
     fault = Fault(kind, 10, 4, (site,))
-    assert not Simulation(Scenario(1, dict.fromkeys("ab", 6), (fault,), 1, 15, accounts=["b"])).run().wrongs
+    assert (
+        not Scenario(1, dict.fromkeys("ab", 6), (fault,), users=1, faulty_s=15, accounts=["b"])
+        .simulation()
+        .run()
+        .wrongs
+    )
 
 
 def test_a_token_holder_grants_at_a_peer_that_does_not_own_the_job():

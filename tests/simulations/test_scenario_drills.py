@@ -16,8 +16,7 @@ from mesh.rpc.channel import IDLE_S
 from simulations.peers.virtual.process import deterministic
 from simulations.rehearsal.dictionaries import DrillReportDict
 from simulations.rehearsal.report import report_of
-from simulations.rehearsal.virtual import VirtualRun, simulate
-from simulations.rehearsal.virtual_load import USER
+from simulations.rehearsal.virtual import Simulation, simulate
 from simulations.rehearsal.words import placement
 from topology import partition
 from topology.whatif import PlacedJob, aftermath, beside
@@ -142,11 +141,11 @@ def test_a_job_whose_replica_answers_is_ready_at_any_site_and_its_context_still_
         await job.wait(5)
         assert len((await job.generate([20] * 8000, max_tokens=2, ignore_eos=True)).token_ids) == 2
 
-    with deterministic(0), closing(VirtualRun(simulations.build_scenario(given), 0, lambda line: None)) as run:
+    with deterministic(0), closing(Simulation(simulations.build_scenario(given))) as run:
         run.prepare()
         waiting = run.play().jobs[-1]
         assert waiting.covered_by == ("spare",) and waiting.plan.context < 8000
-        run._call(ask, "spare", user=USER)
+        run.call(ask, "spare")
 
 
 def test_a_request_that_comes_while_weights_travel_outlasts_its_idle_timeout():

@@ -5,16 +5,15 @@ from __future__ import annotations
 from unittest import mock
 
 from mesh.worker.ring.scheduling.scheduler import Scheduler
-from simulations.peers.faults import Fault
-from simulations.peers.run import Simulation
-from simulations.peers.scenario import Scenario
+from simulations.seeds.faults import Fault
+from simulations.seeds.toy import Scenario
 
 
 def figures_of(memory_gib, fault, **constraints):
     """Of a run with long answers, in which nothing may be wrong and no request may fail."""
     sites = {f"s{number}": gib for number, gib in enumerate(memory_gib)}
     scenario = Scenario(1, sites, (fault,), users=1, faulty_s=fault.ends_s + 1, tokens=300, constraints=constraints)
-    outcome = Simulation(scenario).run()
+    outcome = scenario.simulation().run()
     assert not outcome.wrongs and not outcome.figures["failed"]
     return outcome.figures
 

@@ -21,11 +21,10 @@ from mesh.tasks.messages import TaskEnd, pack
 from mesh.wire.v1 import mesh_pb2
 from simulations.peers import tasks, training
 from simulations.peers.power import FAILED, HUNG, REFUSED, SleepingMachine
-from simulations.peers.run import Simulation
-from simulations.peers.scenario import with_sleepers
 from simulations.peers.tokens import tokens_of
 from simulations.peers.virtual.process import deterministic
 from simulations.peers.weights.world import WeightsSetup
+from simulations.seeds.toy import with_sleepers
 from tests.support.simulations.sites import Sites
 
 IDLE_S = 30.0
@@ -91,7 +90,7 @@ def sleeping(gib=WHOLE, *, budget=100.0, others=None, machines=None, settings=No
                     mesh.all_asleep()
                 yield mesh
             finally:
-                mesh.simulation._end()
+                mesh.simulation.close()
 
 
 async def submit_and_wait(client):
@@ -429,7 +428,7 @@ def test_a_task_wakes_its_site_and_keeps_it_awake():
 
 @pytest.mark.parametrize("seed", [1])
 def test_sites_sleep_and_budgets_hold_through_faults_and_failed_starts(seed):
-    outcome = Simulation(with_sleepers(seed, 3, 400.0)).run()
+    outcome = with_sleepers(seed, 3, 400.0).simulation().run()
     assert not outcome.wrongs and outcome.figures["wakes"]
 
 

@@ -4,9 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from simulations.peers.faults import Fault
-from simulations.peers.run import Simulation
-from simulations.peers.scenario import Scenario, of_seed
+from simulations.seeds.faults import Fault
+from simulations.seeds.toy import Scenario, of_seed
 from tests.support.simulations.seeds import FAULTY_S, PINNED, check, numbered
 
 
@@ -18,7 +17,8 @@ def test_a_seed_shows_nothing_wrong(seed):
 @pytest.mark.parametrize("seed", [6016, 6054])
 def test_a_request_that_crashes_a_worker_before_the_ring_is_ready_is_ended(seed):
     assert (
-        not Simulation(replace(of_seed(seed, 3, FAULTY_S, PINNED), accounts=(), routers={}, asks_between=False))
+        not replace(of_seed(seed, 3, FAULTY_S, PINNED), accounts=(), routers={}, asks_between=False)
+        .simulation()
         .run()
         .wrongs
     )
@@ -26,7 +26,7 @@ def test_a_request_that_crashes_a_worker_before_the_ring_is_ready_is_ended(seed)
 
 @pytest.mark.parametrize("fault", [Fault("crash", 8, 8, ("a", "b")), Fault("date", 2, 10, ("a",), 0.0)], ids=str)
 def test_tasks_run_again_after_all_peers_were_lost_or_a_clock_was_wrong(fault):
-    assert not Simulation(Scenario(1, {"a": 6, "b": 6}, (fault,), 0, 16, tasks=True)).run().wrongs
+    assert not Scenario(1, {"a": 6, "b": 6}, (fault,), users=0, faulty_s=16, tasks=True).simulation().run().wrongs
 
 
 #: Seeds that once failed, by what happens in them.
@@ -49,17 +49,17 @@ FOUND = {
 @pytest.mark.long
 @pytest.mark.parametrize("case", FOUND)
 def test_a_rare_order_of_events_shows_nothing_wrong(case, monkeypatch):
-    monkeypatch.setattr("simulations.peers.scenario.CONFINED", 0)  # each order was found without such constraints
+    monkeypatch.setattr("simulations.seeds.toy.CONFINED", 0)  # each order was found without such constraints
     check(FOUND[case], sites=3)
 
 
 def test_an_owner_gets_its_workers_back_from_a_successor_that_yields_at_once():
-    assert not Simulation(of_seed(110286, 3, 10)).run().wrongs
+    assert not of_seed(110286, 3, 10).simulation().run().wrongs
 
 
 def test_a_user_notices_a_connection_that_a_power_cut_ends_while_it_opens():
-    assert not Simulation(of_seed(131203, 2, 10)).run().wrongs
+    assert not of_seed(131203, 2, 10).simulation().run().wrongs
 
 
 def test_a_stage_moves_to_the_device_that_mirrors_another_stage():
-    assert not Simulation(of_seed(140122, 3, 10)).run().wrongs
+    assert not of_seed(140122, 3, 10).simulation().run().wrongs

@@ -82,6 +82,7 @@ class ClusterFile(Document):
     faults: Annotated[list[FaultEntry], BeforeValidator(as_list)] = Field(default_factory=list, max_length=MAX_FAULTS)
     expect: ExpectEntry | None = None
     duration: Period | None = Field(None, description="Of a drill; default: until some minutes after the last fault")
+    simulator: dict[str, Any] = Field(default_factory=dict, description="Written by `python -m simulations`")
     #: Sentences on the texts that can be read in several ways. The fields hold only their converted values.
     _guesses: tuple[str, ...] = PrivateAttr(())
 

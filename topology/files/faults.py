@@ -5,6 +5,10 @@
 A fault has one action, whose value is its *target*. The first reading of a target that fits counts: a site, a region or
 location, a device ("fra/gpu0"), a link ("fra - dub"). A list names several sites or regions, but a list of two names
 their link if the fault is one of the network.
+
+    {"at": "20 s", "action": "flap", "sites": ["fra", "dub"], "strength": 0.3, "for": "1 min"}
+
+Seeds write this second form. It takes any `FaultAction`, and its `sites` are exactly the sites that it hits.
 """
 
 from __future__ import annotations
@@ -18,10 +22,10 @@ from typing import Annotated, Any, Final
 from pydantic import Field, PlainValidator
 
 from topology.checks import nearest
-from topology.files.document import Document, FormatError, mistake, shown
+from topology.files.document import Document, FormatError, inside, mistake, refuse_both, shown
 from topology.files.quantities import Delay, Loss, NetworkRate, Period, Slowdown, Time
 from topology.files.site_names import SiteNames
-from topology.scenario import FaultAction, TimedFault
+from topology.scenario import COMMON_ACTIONS, FaultAction, TimedFault
 from topology.snapshot import Snapshot
 
 #: A fault between two regions counts once for each of their links.
@@ -33,6 +37,7 @@ _DEVICE_ACTIONS: Final = (FaultAction.LOSE, FaultAction.KILL, FaultAction.FREEZE
 _LINK_ACTIONS: Final = (FaultAction.LOSE, FaultAction.CUT, FaultAction.SLOW)
 _ENDING_ACTIONS: Final = (FaultAction.LOSE, FaultAction.KILL, FaultAction.STOP)
 _NETWORK_KEYS: Final = ("delay", "bandwidth", "loss")
+_ARROW: Final = re.compile(r"(?<![<=-])[-=]*>|\u2192")
 
 
 def _target(value: Any) -> tuple[str, ...]:
@@ -63,6 +68,10 @@ class FaultEntry(Document):
     delay: Delay | None = Field(None, description="Added to the round trip")
     bandwidth: NetworkRate | None = None
     loss: Loss | None = None
+    action: FaultAction | None = Field(None, strict=False, description="In place of a key such as lose")
+    sites: list[str] = Field(default_factory=list, description="The sites that the action hits")
+    link: bool = Field(False, description="The action hits only the link between its two sites")
+    strength: float = Field(0.0, ge=0, le=1, description="Of the action")
 
     @property
     def network_keys(self) -> list[str]:
@@ -76,6 +85,10 @@ def read_faults(entries: Sequence[FaultEntry], snapshot: Snapshot, names: SiteNa
     faults: list[TimedFault] = []
     gone: set[str] = set()
     for index, entry in sorted(enumerate(entries), key=lambda numbered: numbered[1].at):
+        if entry.action is not None:
+            with inside(f"faults[{index}]"):
+                faults.append(_spelt_out(entry, entry.action, names))
+            continue
         action = _action(entry, f"faults[{index}]")
         place = f"faults[{index}].{action}"
         resolved = _resolved(entry, action, names, linked, place)
@@ -91,10 +104,51 @@ def read_faults(entries: Sequence[FaultEntry], snapshot: Snapshot, names: SiteNa
     return tuple(faults)
 
 
+def assumed_directions(entries: Sequence[FaultEntry]) -> list[str]:
+    """A sentence for each fault whose link is written with an arrow, which a reader may take for one direction."""
+    targets = (target for entry in entries for action in _LINK_ACTIONS for target in getattr(entry, action) or ())
+    return [f"the fault of {target} hits both directions" for target in targets if _ARROW.search(target)]
+
+
+def _spelt_out(entry: FaultEntry, action: FaultAction, names: SiteNames) -> TimedFault:
+    """The fault of an entry that has the keys `action` and `sites`."""
+    for key in COMMON_ACTIONS:
+        refuse_both(entry, "action", key)
+    sites = tuple(names.site(name, "sites") for name in entry.sites)
+    is_link = entry.link or action is FaultAction.ONE_WAY
+    if is_link and action not in (*_LINK_ACTIONS, FaultAction.ONE_WAY):
+        raise FormatError("link", f"goes with one of {', '.join(_LINK_ACTIONS)}, not with {action}")
+    if is_link and not len(sites) == len(set(sites)) == 2:
+        raise FormatError("sites", "must name the two ends of the link")
+    if not sites and action is not FaultAction.CROWD:
+        raise FormatError("sites", "is missing")
+    if action is not FaultAction.SLOW and (entry.network_keys or entry.slowdown):
+        raise FormatError([*entry.network_keys, "slowdown"][0], f"goes with slow, not with {action}")
+    target = (" - " if is_link else ", ").join(sites) or "all"
+    return replace(_timed(entry, action, target), sites=sites, is_link=is_link, strength=entry.strength)
+
+
+def _timed(entry: FaultEntry, action: FaultAction, target: str) -> TimedFault:
+    """The fault of an entry, without its sites."""
+    return TimedFault(
+        action,
+        target=target,
+        sites=(),
+        at_s=entry.at,
+        for_s=entry.lasts or math.inf,
+        slowdown=entry.slowdown or 1.0,
+        delay_s=entry.delay or 0.0,
+        bandwidth=entry.bandwidth or math.inf,
+        loss=entry.loss or 0.0,
+    )
+
+
 def _action(entry: FaultEntry, place: str) -> FaultAction:
-    actions = [action for action in FaultAction if getattr(entry, action)]
+    actions = [action for action in COMMON_ACTIONS if getattr(entry, action)]
     if not actions:
-        raise FormatError(place, f"has no action: add one of {', '.join(FaultAction)}")
+        raise FormatError(place, f"has no action: add one of {', '.join(COMMON_ACTIONS)}")
+    if stray := sorted(entry.model_fields_set & {"sites", "link", "strength"}):
+        raise FormatError(f"{place}.{stray[0]}", f"goes with the key action, not with {actions[0]}")
     if len(actions) > 1:
         raise FormatError(place, f"has both {actions[0]} and {actions[1]}: write a fault for each")
     amounts = entry.network_keys + (["slowdown"] if entry.slowdown else [])
@@ -110,17 +164,7 @@ def _resolved(
 ) -> list[TimedFault]:
     """The fault of an entry, or one for each link that it names."""
     targets: tuple[str, ...] = getattr(entry, action)
-    fault = TimedFault(
-        action,
-        target=", ".join(targets),
-        sites=(),
-        at_s=entry.at,
-        for_s=entry.lasts or math.inf,
-        slowdown=entry.slowdown or 1.0,
-        delay_s=entry.delay or 0.0,
-        bandwidth=entry.bandwidth or math.inf,
-        loss=entry.loss or 0.0,
-    )
+    fault = _timed(entry, action, ", ".join(targets))
     site, _, device = (part.strip() for part in targets[0].partition("/"))
     if len(targets) == 2 and (action is FaultAction.CUT or entry.network_keys):
         one, other = targets

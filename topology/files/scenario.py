@@ -24,7 +24,7 @@ from topology.files.document import (
     FormatError,
     inside,
 )
-from topology.files.faults import read_faults
+from topology.files.faults import assumed_directions, read_faults
 from topology.files.jobs import read_jobs
 from topology.files.load import default_load, describe_load, read_load
 from topology.files.quantities import (
@@ -50,7 +50,9 @@ def scenario_of(
     for index, entry in enumerate(file.load):
         with inside(f"load[{index}]"):
             loads.append(read_load(entry, jobs, cluster.names))
-    assumptions = [*cluster.assumptions, *cluster.unconnected]
+    has_drawn_links = file.simulator and not jobs
+    assumptions = [*cluster.assumptions, *(() if has_drawn_links else cluster.unconnected)]
+    assumptions += assumed_directions(file.faults)
     clients = {}
     for index, job in enumerate(jobs):
         if not job.owner and (for_drill or loads or faults):
@@ -81,6 +83,7 @@ def scenario_of(
         spare_weights={site.name: site.spare_weights for site in file.sites if site.spare_weights is not None},
         disk_bytes={site.name: site.disk.size for site in file.sites if site.disk and site.disk.size},
         assumptions=tuple(assumptions),
+        simulator=file.simulator,
     )
 
 
@@ -94,7 +97,7 @@ def _duration_s(file: ClusterFile, faults: Sequence[TimedFault]) -> float:
     ends_s = (fault.at_s + (fault.for_s if math.isfinite(fault.for_s) else 0.0) for fault in faults)
     duration_s = file.duration or min(max(ends_s, default=0.0) + AFTER_FAULTS_S, MAX_DURATION_S)
     for index, entry in enumerate(file.faults):
-        if entry.at >= duration_s:
+        if entry.at >= duration_s and not file.simulator:
             raise FormatError(f"faults[{index}].at", "is not before the end: give an earlier time or a longer duration")
     return duration_s
 

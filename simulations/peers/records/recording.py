@@ -23,7 +23,6 @@ from mesh.daemon.owner import figures
 from simulations.peers.identities import CLUSTER, START_S
 from simulations.peers.peer import SimulatedSite
 from simulations.peers.records.output import lines_to
-from simulations.peers.run import Simulation
 from simulations.peers.simulated_mesh import SimulatedMesh
 
 #: How often a job's details are written while its state and epoch are unchanged: as often as the page fetches them.
@@ -31,20 +30,11 @@ DETAIL_S = 5.0
 
 
 @contextmanager
-def recorded(simulation: Simulation, path: Path) -> Iterator[None]:
-    """Record what a peer's web page would show of the simulation that runs within the block.
-
-    Writes one JSON document a line to `path`. Raises ConfigError.
-    """
-    with recording(simulation, path) as announce:
-        for fault in simulation.scenario.faults:
-            simulation.clock.at(fault.at_s, announce, str(fault))
-        yield
-
-
-@contextmanager
 def recording(mesh: SimulatedMesh, path: Path) -> Iterator[Callable[[str], None]]:
-    """As `recorded`, for any simulated mesh. Yields a function that adds a fault to the page's events."""
+    """Record what a peer's web page would show of the simulation that runs within the block. Raises ConfigError.
+
+    Writes one JSON document a line to `path`. Yields a function that adds a fault to the page's events.
+    """
     with lines_to(path, "--record") as write:
         recorder = _Recorder(mesh, write)
         mesh.after(PERIOD_S, recorder.look)

@@ -121,12 +121,14 @@ class PeerNetwork:
         self.losses: Mapping[tuple[str, str], float] = {}
         #: The site of each machine that runs no peer. Such a machine has its site's links, but power of its own.
         self.homes: dict[str, str] = {}
+        #: The sites that have relayed between two open sites so far.
+        self.relays: set[str] = set()
         #: The site that relays the connections of two open sites while their own link is blocked.
         self._detours: dict[frozenset[str], str] = {}
         #: The relay of each pair that needs one, and how often it has lost one.
         self._relays: dict[frozenset[str], str] = {}
         self._lost_relays: Counter[frozenset[str]] = Counter()
-        self._latency_s = latency_s
+        self.latency_s = latency_s
         self._jitter = jitter
         self._troubles: dict[object, Trouble] = {}
         self._paths: dict[tuple[str, ...], VirtualPath] = {}
@@ -179,6 +181,7 @@ class PeerNetwork:
     def detour(self, one: str, other: str, relay: str) -> None:
         """Have `relay` carry the connections between two sites from now on, while their own link is blocked."""
         self._detours[frozenset((one, other))] = relay
+        self.relays.add(relay)
 
     def needs_detour(self, source: str, target: str) -> bool:
         """Whether a pair has had a relay, and its own link is blocked."""
@@ -200,11 +203,11 @@ class PeerNetwork:
         source, target = pair = self.homes.get(source, source), self.homes.get(target, target)
         if source == target:
             return VirtualPath(INSIDE_S)
-        if pair not in self._latency_s:
+        if pair not in self.latency_s:
             return VirtualPath(0.0, blocked=True)
         here = [each for each in self._troubles.values() if each.covers(source, target)]
         return VirtualPath(
-            self._latency_s[source, target] + sum(each.delay_s for each in here),
+            self.latency_s[source, target] + sum(each.delay_s for each in here),
             any(each.blocked for each in here),
             1.0 - math.prod(1.0 - each.loss for each in here) * (1.0 - self.losses.get(pair, 0.0)),
             max((each.doubled for each in here), default=0.0),
@@ -239,7 +242,7 @@ class PeerNetwork:
         usable = list(filter(is_usable, (address.partition(":")[0] for address in self.servers)))
         if current not in usable:
             self._lost_relays[pair] += bool(current)
-            way_s = {site: self._latency_s[one, site] + self._latency_s[site, other] for site in sorted(usable)}
+            way_s = {site: self.latency_s[one, site] + self.latency_s[site, other] for site in sorted(usable)}
             self._relays[pair] = min(way_s, key=way_s.__getitem__, default="")
         return self._relays[pair]
 
@@ -257,7 +260,7 @@ class PeerNetwork:
         first, second = self._own_path(source, relay), self._own_path(relay, target)
         return replace(
             own,
-            delay_s=own.delay_s - self._latency_s.get((source, target), 0.0) + first.delay_s + second.delay_s,
+            delay_s=own.delay_s - self.latency_s.get((source, target), 0.0) + first.delay_s + second.delay_s,
             loss=1.0 - (1.0 - own.loss) * (1.0 - first.loss) * (1.0 - second.loss),
             bytes_per_s=min(own.bytes_per_s, first.bytes_per_s, second.bytes_per_s),
         )

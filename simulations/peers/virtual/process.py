@@ -10,6 +10,7 @@ and the seeded order of tasks that trio has for Hypothesis. All private names of
 from __future__ import annotations
 
 import gc
+import logging
 import math
 import random
 import sys
@@ -70,6 +71,12 @@ def deterministic(seed: int) -> Iterator[None]:
             gc.unfreeze()
         if collecting:
             gc.enable()
+
+
+def quiet() -> None:
+    """Disable logging, which would cost more than the simulation, and freeze the GC: see `deterministic`."""
+    logging.disable(logging.CRITICAL)
+    gc.freeze()
 
 
 @cache

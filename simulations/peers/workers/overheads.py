@@ -8,7 +8,7 @@ from topology.weights.estimate import START_S
 
 
 class WorkerOverheads(NamedTuple):
-    """Seconds. The defaults are those of random seeds, whose faults follow each other within seconds."""
+    """Seconds. The defaults are those of toy seeds, whose faults follow each other within seconds."""
 
     #: From a peer's start until it has imported what its workers need.
     preload_s: float = 0.0
@@ -16,7 +16,9 @@ class WorkerOverheads(NamedTuple):
     start_s: float = 0.02
     #: What a stage takes to receive a batch from another one, and to send it on.
     hop_s: float = 0.0
+    #: From a peer's command line to its first gossip.
+    peer_start_s: float = 0.0
 
 
 #: As `python -m benchmarks.jobs.truth` found them, with llama.cpp on two Skylake cores.
-MEASURED: Final = WorkerOverheads(preload_s=2.5, start_s=START_S, hop_s=1e-3)
+MEASURED: Final = WorkerOverheads(preload_s=2.5, start_s=START_S, hop_s=1e-3, peer_start_s=3.0)

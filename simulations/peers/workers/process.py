@@ -165,6 +165,11 @@ class SimulatedWorker:
         """Whether the worker lives, and is not suspended."""
         return self.returncode is None and self._clock.now_s >= self._stopped_until_s
 
+    @property
+    def reading_s(self) -> float:
+        """For how much longer the worker reads weights from its site's disk."""
+        return max(0.0, self._reading_until_s - self._clock.now_s)
+
     # -- time
 
     def now_s(self) -> float:

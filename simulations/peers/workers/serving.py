@@ -71,9 +71,9 @@ class ServingLoop(StepLoop):
         self._group: SimulatedGroup | None = None
 
     @property
-    def memory_bytes(self) -> int:
-        """The memory of the loaded assignment, or 0."""
-        return 0 if self._assignment is None else self._assignment.memory_bytes
+    def assignment(self) -> Assignment | None:
+        """The shard that the worker has loaded, or is loading."""
+        return self._assignment
 
     @property
     def shard(self) -> tuple[str, Epoch, int, int] | None:
@@ -90,7 +90,7 @@ class ServingLoop(StepLoop):
             for pipe in self._worker.fabric.pipes:
                 other = pipe.other and pipe.other.owner
                 if isinstance(other, SimulatedWorker) and isinstance(other.loop, ServingLoop):
-                    theirs = other.loop._assignment
+                    theirs = other.loop.assignment
                     if theirs and (theirs.stage, theirs.size) == (assignment.stage, assignment.size):
                         shards[other], pipes[other] = theirs, pipe
             self._group = SimulatedGroup(self._worker, shards, pipes)

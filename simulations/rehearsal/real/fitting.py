@@ -22,7 +22,7 @@ from simulations.wide_area import MAX_RTT_S
 from topology import Constraints, ModelSpec, Site, partition
 from topology.errors import TopologyError
 from topology.model import GGML
-from topology.scenario import FaultAction, MeshScenario, ScenarioJob
+from topology.scenario import COMMON_ACTIONS, FaultAction, MeshScenario, ScenarioJob
 from topology.units import format_bytes
 
 #: With the observer's, their namespaces are all that `wide_area.c` has.
@@ -64,6 +64,8 @@ def check_limits(scenario: MeshScenario) -> None:
         if not SITE_NAME.fullmatch(name):
             raise ConfigError(f"--real: a peer cannot take the name {name!r}: use letters, digits, '.', '_' and '-'")
     for fault in scenario.faults:
+        if fault.action not in COMMON_ACTIONS or fault.strength:
+            raise ConfigError(f"--real cannot play this fault of the simulator: {fault.action} {fault.target}")
         if fault.action in (FaultAction.STOP, FaultAction.DRAIN) and not hits_whole_sites(fault):
             raise ConfigError(f"--real can {fault.action} only whole sites, not {fault.target}")
         if fault.slowdown < 1:

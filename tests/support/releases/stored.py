@@ -274,10 +274,14 @@ def power(root):
 def recording(root):
     if (recordings := first_module("simulations.peers.records.recording")) is None:
         return {}
-    scenario = first_module("simulations.peers.scenario").Scenario(1, {"s0": 16.0}, (), users=1, faulty_s=3.0)
-    simulation = first_module("simulations.peers.run").Simulation(scenario)
-    with recordings.recorded(simulation, root / "recording.jsonl"):
-        simulation.run()
+    toys = first_module("simulations.seeds.toy", "simulations.peers.scenario")
+    scenario = toys.Scenario(1, {"s0": 16.0}, (), users=1, faulty_s=3.0)
+    if hasattr(scenario, "simulation"):
+        scenario.simulation().run(record=root / "recording.jsonl")
+    else:
+        simulation = first_module("simulations.peers.run").Simulation(scenario)
+        with recordings.recorded(simulation, root / "recording.jsonl"):
+            simulation.run()
     lines = (root / "recording.jsonl").read_text().splitlines(keepends=True)
     (root / "recording.jsonl").write_text("".join(lines[:24]))
     return {}

@@ -39,9 +39,9 @@ from mesh.training.replica import ModelCopy
 from mesh.worker.ring.epochs import EpochLoop
 from mesh.worker.ring.scheduling.kv_cache import KVCacheManager
 from mesh.worker.ring.scheduling.scheduler import Scheduler
-from simulations.peers.faults import Fault
-from simulations.peers.run import RunOutcome, Simulation
-from simulations.peers.scenario import of_seed
+from simulations.rehearsal.virtual import RunOutcome
+from simulations.seeds.faults import Fault
+from simulations.seeds.toy import of_seed
 from tests.support.simulations.seeds import PINNED
 from topology import Constraints
 
@@ -95,7 +95,7 @@ def _with(original: Callable[..., object], broken: Callable[..., object]) -> Cal
 def run(seed: int, kinds: Sequence[str] = (), **changes: object) -> RunOutcome:
     """A small simulation, with faults of these kinds or of any. `changes` of its scenario are for every seed."""
     drawn = replace(of_seed(seed, SITES, FAULTY_S, kinds or PINNED), accounts=(), routers={}, asks_between=False)
-    return Simulation(replace(drawn, **changes)).run()
+    return replace(drawn, **changes).simulation().run()
 
 
 BUGS: dict[str, Bug] = {}

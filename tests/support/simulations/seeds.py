@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from simulations.peers.faults import JOIN, KINDS
-from simulations.peers.run import Simulation
-from simulations.peers.scenario import of_seed
+from simulations.seeds.faults import JOIN, KINDS
+from simulations.seeds.toy import of_seed
 
 FAULTY_S = 20.0
 #: The kinds that pinned seeds draw from. With another one, each would draw other faults.
@@ -20,6 +19,6 @@ def numbered(count: int, in_suite: int) -> list:
 
 def check(seed: int, sites: int) -> None:
     """Fails with the command that repeats it if a seed shows anything wrong."""
-    outcome = Simulation(of_seed(seed, sites, FAULTY_S)).run()
-    command = f"python -m simulations --seed {seed} --sites {sites} --seconds {FAULTY_S:g}"
+    outcome = of_seed(seed, sites, FAULTY_S).simulation().run()
+    command = f"python -m simulations --toy --seed {seed} --sites {sites} --seconds {FAULTY_S:g}"
     assert not outcome.wrongs, "\n".join([command, *map(str, outcome.wrongs)])

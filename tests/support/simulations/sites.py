@@ -1,15 +1,14 @@
 """The real control plane of a few sites in virtual time, for tests that act step by step."""
 
 from contextlib import contextmanager
-from dataclasses import replace
 
+from mesh.scenarios import build_scenario
 from simulations.peers.checks import ALWAYS, HEALED
-from simulations.peers.faults import Fault
-from simulations.peers.run import Simulation
-from simulations.peers.scenario import Scenario
 from simulations.peers.tokens import tokens_of
 from simulations.peers.user import Client
 from simulations.peers.virtual.process import VirtualProcess, chance_of, deterministic
+from simulations.seeds.faults import Fault
+from simulations.seeds.toy import Scenario
 
 SITES = ("a", "b", "c")
 
@@ -18,7 +17,7 @@ class Sites:
     """Sites with 6 GiB each, of which the model needs two. Every second is checked as in any simulation."""
 
     def __init__(self, memory_gib, **scenario):
-        self.simulation = Simulation(Scenario(1, memory_gib, users=0, **scenario))
+        self.simulation = Scenario(1, memory_gib, users=0, **scenario).simulation()
         self.sites = self.simulation.sites
         self._chance = chance_of(1, "client")
         #: Processes that a test has started, and that may outlive it.
@@ -27,10 +26,10 @@ class Sites:
     def close(self):
         for client in self.clients:
             client.kill()
-        self.simulation._end()
+        self.simulation.close()
 
     def wait(self, seconds):
-        assert self.simulation._passes(self.simulation.clock.now_s + seconds), self.simulation._wrongs
+        assert self.simulation.passes(self.simulation.clock.now_s + seconds), self.simulation.wrongs
 
     def until(self, condition, within_s=40):
         for _ in range(within_s * 4):
@@ -51,9 +50,9 @@ class Sites:
         self.until(lambda: not any(self.sites[name].runs for name in names))
 
     def begin(self, kind, for_s, site):
-        fault, scenario = Fault(kind, self.simulation.clock.now_s, for_s, (site,)), self.simulation.scenario
-        self.simulation.scenario = replace(scenario, faults=(*scenario.faults, fault))  # for the checks
-        fault.begin(self.simulation)
+        given = Scenario(1, dict.fromkeys(self.sites, 1), (Fault(kind, 0, for_s, (site,)),))
+        (fault,) = build_scenario(given.document()).faults
+        self.simulation.inject(fault)
 
     def jobs(self):
         return [

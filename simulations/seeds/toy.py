@@ -1,4 +1,7 @@
-"""What one run does: drawn from a seed, or read from a TOML file.
+"""Toy scenarios: sites with one made-up device each, whose users submit a toy model while faults come and go.
+
+They take a second to run, so the pinned races, the planted bugs and most tests of the control plane use them. A toy
+scenario is drawn from a seed, or read from a file in this short format, and then translated into a scenario file.
 
 faulty_s = 120
 users = 2
@@ -17,23 +20,22 @@ sites = ["london"]
 from __future__ import annotations
 
 import math
-import tomllib
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, fields, replace
-from pathlib import Path
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any
 
-from mesh.common.user_text import decode
-from mesh.daemon.owner.planning.capacity import RECOVERY_TIMEOUT_S
 from mesh.errors import ConfigError
-from simulations.peers.faults import FIRST_S, JOIN, Fault, draw, draw_join
+from mesh.scenarios import build_scenario
+from simulations.peers.peer import GIB
 from simulations.peers.power import SleepingMachine
-from simulations.peers.stand_ins import MODEL
-from simulations.peers.virtual.network import HOME, SYMMETRIC
+from simulations.peers.settings import AMPLE_BUDGET, SimulatorSettings, read_settings, settings_table
+from simulations.peers.stand_ins import MODEL, toy_site
+from simulations.peers.virtual.network import HOME, SYMMETRIC, Note
 from simulations.peers.virtual.process import chance_of
 from simulations.peers.weights.world import WeightsSetup
-from topology import ConstraintError, Constraints
-from topology.model import ModelSpec
+from simulations.rehearsal.virtual import Simulation
+from simulations.seeds.faults import FIRST_S, JOIN, Fault, draw, draw_join, seconds
+from topology.files.cluster import site_document
 
 #: With the time for recovering, and for the users to leave, a run takes some ten virtual minutes.
 FAULTY_S = 540.0
@@ -42,12 +44,10 @@ FAULTY_S = 540.0
 MEMORY_GIB, JOB_GIB = (4, 5, 6, 8), 16.0
 #: A device that holds the whole model, in the seeds where replicas follow load.
 ROOMY_GIB = 12.0
-#: Answers have fewer tokens than this, unless a scenario says more.
-TOKENS = 50
 #: The share of users who are their site's account, and that of seeds in which only the hub can be dialled.
 ACCOUNTS, HOMES = 2 / 3, 1 / 3
-#: A budget that no run spends, and the faults that are drawn where sites sleep.
-AMPLE_BUDGET, BESIDE_SLEEP = 100.0, ("crash", "power", "hub", "cut-off", "partition", "pair", "crowd", "worker", "loss")
+#: The faults that are drawn where sites sleep.
+BESIDE_SLEEP = ("crash", "power", "hub", "cut-off", "partition", "pair", "crowd", "worker", "loss")
 #: A seed draws the constraints of its first user's job from these.
 CONSTRAINTS: tuple[Mapping[str, Any], ...] = (
     {},
@@ -84,66 +84,35 @@ BESIDE_WEIGHTS = (
 
 
 @dataclass(frozen=True)
-class Scenario:
-    """The sites, users and faults of one run. Latencies and the users' requests are drawn from the seed."""
+class Scenario(SimulatorSettings):
+    """The sites, users and faults of a toy run. Latencies and the users' requests are drawn from the seed."""
 
-    seed: int
     #: The size of each site's device, by site name.
-    memory_gib: Mapping[str, float]
+    memory_gib: Mapping[str, float] = field(default_factory=dict)
     faults: tuple[Fault, ...] = ()
-    users: int = 2
+    users: int = field(default=2, kw_only=True)
     #: Faults happen in this many seconds from the start.
-    faulty_s: float = FAULTY_S
-    #: Whether one user sends poison prompts, which make workers fail.
-    poisons: bool = False
-    #: Whether a further user submits trainings.
-    trains: bool = False
-    #: Whether a further user runs tasks.
-    tasks: bool = False
-    #: An answer has fewer tokens than this.
-    tokens: int = TOKENS
-    #: How many further users send requests to the others' jobs.
-    visitors: int = 0
-    #: The constraints of the first user's job. The user submits without them if no plan meets them.
-    constraints: Mapping[str, Any] = field(default_factory=dict)
-    #: The sites that can only dial out, each with its kind of router: "home" or "symmetric".
-    routers: Mapping[str, str] = field(default_factory=dict)
-    #: Whether the model has recurrent layers, so that stages go back by snapshots and replay.
-    recurrent: bool = False
-    #: Whether first stages run a draft model, so that a request which is alone in a ring gets draft trees.
-    draft_model: bool = False
-
-    #: The sites whose accounts are the first users. The other users have tokens.
-    accounts: Sequence[str] = ()
-    #: Whether each site's account asks after every fault, or only after the last. Some races need an idle ring.
-    asks_between: bool = True
-    #: How long requests wait for capacity. A short time lets a sleep of seconds stand for a night.
-    recovery_timeout_s: float = RECOVERY_TIMEOUT_S
-
-    #: The sites that sleep when idle, and that the hub wakes. Users then leave long gaps between their requests.
-    sleepers: Mapping[str, SleepingMachine] = field(default_factory=dict)
-    budget_per_day: float | None = None
-    #: The model's shape. A file gives the fields that differ from the default.
-    model: ModelSpec = field(default_factory=lambda: MODEL)
-    #: Some prompts have up to so many tokens. With 0 all are short.
-    long_prompts: int = 0
-    #: None if every site has the model's file.
-    weights: WeightsSetup | None = None
+    faulty_s: float = field(default=FAULTY_S, kw_only=True)
 
     @property
     def hub(self) -> str:
-        """The site that created the cluster: the first that others can dial."""
-        return next(name for name in self.first_sites if name not in self.routers)
-
-    def has(self, kinds: Collection[str]) -> bool:
-        """Whether a fault is of one of these kinds."""
-        return any(fault.kind in kinds for fault in self.faults)
-
-    @property
-    def first_sites(self) -> list[str]:
-        """The sites that are there from the beginning. The others join later."""
+        """The site that created the cluster: the first that is there from the beginning, and that others can dial."""
         later = {name for fault in self.faults if fault.kind == JOIN for name in fault.sites}
-        return [name for name in self.memory_gib if name not in later]
+        return next(name for name in self.memory_gib if name not in later and name not in self.routers)
+
+    def document(self) -> dict[str, Any]:
+        """The content of the scenario file that says the same."""
+        sites = (toy_site(name, int(gib * GIB), self.model) for name, gib in self.memory_gib.items())
+        return {
+            "duration": seconds(self.faulty_s),
+            "simulator": settings_table(self),
+            "sites": [site_document(site) for site in sites],
+            "faults": [entry for fault in self.faults for entry in fault.entries()],
+        }
+
+    def simulation(self, note: Note | None = None) -> Simulation:
+        """A run of the scenario that has not begun. Raises ConfigError."""
+        return Simulation(build_scenario(self.document()), note=note)
 
 
 def of_seed(seed: int, sites: int = 8, faulty_s: float = FAULTY_S, kinds: Sequence[str] = ()) -> Scenario:
@@ -161,7 +130,8 @@ def of_seed(seed: int, sites: int = 8, faulty_s: float = FAULTY_S, kinds: Sequen
     if not constraints and chance_of(seed, "scaling").random() < 0.5:
         constraints, memory_gib = {"max_replicas": 3}, dict.fromkeys(memory_gib, ROOMY_GIB)
     constraints = {**constraints, **_placement_constraints(seed, names)}
-    drawn = Scenario(seed, memory_gib, faults, users, faulty_s, poisons, trains, tasks, TOKENS, visitors, constraints)
+    drawn = Scenario(seed, memory_gib, faults, users=users, faulty_s=faulty_s, constraints=constraints)
+    drawn = replace(drawn, poisons=poisons, trains=trains, tasks=tasks, visitors=visitors)
     drawn = replace(drawn, accounts=[name for name in chance.sample(names, users) if chance.random() < ACCOUNTS])
     if sleeps_s := [fault.for_s for fault in faults if fault.kind == "sleep"]:
         drawn = replace(drawn, recovery_timeout_s=max(sleeps_s) / 3)
@@ -194,9 +164,8 @@ def with_sleepers(seed: int, sites: int, faulty_s: float) -> Scenario:
     faults = draw(chance, names, faulty_s, BESIDE_SLEEP)[: chance.randint(0, 4)]
     budget = chance.choice((AMPLE_BUDGET, chance.uniform(0.05, 0.4)))
     trains, tasks = (chance.random() < 0.15 for _ in range(2))
-    return Scenario(
-        seed, memory_gib, faults, 1, faulty_s, trains=trains, tasks=tasks, sleepers=sleepers, budget_per_day=budget
-    )
+    drawn = Scenario(seed, memory_gib, faults, users=1, faulty_s=faulty_s, trains=trains, tasks=tasks)
+    return replace(drawn, sleepers=sleepers, budget_per_day=budget)
 
 
 def with_weights(seed: int, sites: int, faulty_s: float, kinds: Sequence[str] = ()) -> Scenario:
@@ -242,32 +211,16 @@ def behind_routers(scenario: Scenario, count: int) -> Scenario:
     return replace(scenario, routers={name: chance.choice((HOME, HOME, SYMMETRIC)) for name in chosen})
 
 
-def read(path: Path, seed: int) -> Scenario:
-    """Read a simulation's scenario from a file. Raises ConfigError, with the file and what is wrong in it."""
+def read(document: Mapping[str, Any], seed: int) -> Scenario:
+    """Read a toy scenario from the content of a file in the short format. Raises ConfigError."""
+    table = {**document, "seed": seed}
     try:
-        document: dict[str, Any] = tomllib.loads(decode(path.read_bytes()))
-        found = document.pop("faults", [])
-        faults = tuple(Fault(**{**each, "sites": tuple(each.get("sites", ()))}) for each in found)
-        if unknown := document.keys() - {each.name for each in fields(Scenario)}:
-            raise ConfigError(f"{', '.join(sorted(unknown))}: no such key")
-        sleepers = {name: SleepingMachine(**each) for name, each in document.pop("sleepers", {}).items()}
-        weights = WeightsSetup(**document.pop("weights")) if "weights" in document else None
-        model = replace(MODEL, **document.pop("model", {}), name=MODEL.name)
-        scenario = Scenario(seed, faults=faults, sleepers=sleepers, model=model, weights=weights, **document)
-        Constraints.parse(scenario.constraints)
-        if (
-            absent := {name for fault in faults for name in fault.sites}.union(
-                scenario.accounts, sleepers, weights.sites if weights else ()
-            )
-            - scenario.memory_gib.keys()
-        ):
-            raise ConfigError(f"{', '.join(sorted(absent))}: such a site is not in memory_gib")
-        if not scenario.first_sites:
-            raise ConfigError("no site is there at first: leave one out of the faults of the kind join")
-        if scenario.routers.keys() - scenario.memory_gib.keys() or set(scenario.routers.values()) - {HOME, SYMMETRIC}:
-            raise ConfigError(f'routers: give sites of memory_gib, each with "{HOME}" or "{SYMMETRIC}"')
-        if scenario.routers.keys() >= set(scenario.first_sites):
-            raise ConfigError("routers: one of the sites that are there at first has to be open")
-    except (OSError, ValueError, TypeError, AttributeError, ConfigError, ConstraintError) as error:
-        raise ConfigError(f"{path}: {error}") from None
-    return scenario
+        memory_gib = {name: float(gib) for name, gib in table.pop("memory_gib").items()}
+        faults = tuple(Fault(**{**each, "sites": tuple(each.get("sites", ()))}) for each in table.pop("faults", []))
+        faulty_s = float(table.pop("faulty_s", FAULTY_S))
+    except (ValueError, TypeError, AttributeError) as error:
+        raise ConfigError(str(error)) from None
+    settings = read_settings({"users": Scenario.users, **table})
+    if absent := {name for fault in faults for name in fault.sites}.union(settings.sites) - memory_gib.keys():
+        raise ConfigError(f"{', '.join(sorted(absent))}: such a site is not in memory_gib")
+    return Scenario(**vars(settings), memory_gib=memory_gib, faults=faults, faulty_s=faulty_s)
