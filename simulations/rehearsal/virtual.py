@@ -161,8 +161,10 @@ class Simulation(SimulatedMesh, CheckedRun):
 
     def close(self) -> None:
         """Kill the clients and the peers."""
-        for user in (*self.users, *self.accounts, *self._loads):
+        for user in (*self.users, *self.accounts):
             user.process.kill()
+        for load in self._loads:
+            load.process.kill()
         super().close()
 
     # -- before the timeline
@@ -344,7 +346,7 @@ class Simulation(SimulatedMesh, CheckedRun):
             self._observer.look()
         self._check(ALWAYS)
         for finding in self._oracle.findings():
-            self._report(finding.check, finding.what, known_as(finding))
+            self._report(finding.check, finding.what, known_as(finding) if self.scenario.jobs else "")
         self._progress(self._how_far())
 
     def _check(self, checks: Sequence[Check]) -> None:
@@ -369,7 +371,7 @@ class Simulation(SimulatedMesh, CheckedRun):
         answers, requests, weights = list(self.answers()), self._observer.seen.requests, self.world.weights
         return {
             "requests": len(answers) + len(requests),
-            "failed": sum(bool(each.error) for each in (*answers, *requests)),
+            "failed": sum(each.error is not None for each in answers) + sum(bool(each.error) for each in requests),
             "tokens": sum(len(answer.tokens) for answer in answers) + sum(client.tokens for client in self.clients),
             "messages": self.network.sent,
             "plans": self.planner.plans,

@@ -50,7 +50,7 @@ def listed(names: Iterable[str]) -> str:
 
 def described(fault: TimedFault) -> str:
     """A fault in a few words: "lose eu-central-1 (fra) for 8 min"."""
-    is_named = fault.device or fault.is_link or fault.sites == (fault.target,)
+    is_named = fault.device or fault.is_link or fault.target == (", ".join(fault.sites) or "all")
     details = [] if is_named else [listed(fault.sites)]
     if fault.slowdown != 1:
         details.append(f"{fault.slowdown:g} times slower")

@@ -19,6 +19,7 @@ from simulations.peers.settings import SimulatorSettings, settings_table
 from simulations.peers.virtual.network import HOME, SYMMETRIC
 from simulations.peers.virtual.process import chance_of
 from simulations.seeds.faults import FIRST_S, draw, draw_join, seconds
+from topology.cost.computing import PREFILL_TOKENS
 from topology.plan import Plan
 
 _Entry = dict[str, Any]
@@ -50,6 +51,8 @@ _CONSTRAINTS: Final[Sequence[_Entry]] = (
 TWO_JOBS, HOMES, FURTHER_USERS = 1 / 3, 1 / 4, 1 / 6
 #: The longest time for which the first fault lasts, and the share of the run that it has to itself.
 AIMED_S, AIMED_SHARE = 150.0, 2 / 3
+#: The longest prefill of a load's prompt on the first plan. Longer ones would queue up without any fault.
+MAX_PREFILL_S: Final = 1.0
 _MAX_DRAWS: Final = 200
 
 
@@ -76,12 +79,12 @@ def draw_mesh(
         routers = sites
     others = [name for name in names if name != jobs[0]["owner"]]  # that owner is the hub
     behind = {name: chance.choice((HOME, HOME, SYMMETRIC)) for name in chance.sample(others, min(routers, len(others)))}
-    further = {user: chance.random() < FURTHER_USERS for user in ("poisons", "trains", "tasks")}
+    settings |= {user: chance.random() < FURTHER_USERS for user in ("poisons", "trains", "tasks")}
     return {
         "duration": seconds(faulty_s),
-        "simulator": settings_table(SimulatorSettings(seed, routers=behind, **further, **settings)),
+        "simulator": settings_table(SimulatorSettings(seed, routers=behind, **settings)),
         **document,
-        "load": [load for job in jobs for load in _loads(chance, job, names)],
+        "load": [load for job, plan in zip(jobs, plans, strict=True) for load in _loads(chance, job, plan, names)],
         "faults": [*aimed, *(entry for fault in later for entry in fault.entries())],
     }
 
@@ -145,11 +148,13 @@ def _job(chance: random.Random, name: str, theme: str, names: Sequence[str]) -> 
     return job | ({"constraints": constraints} if constraints else {}) | ({"weights_at": holders} if holders else {})
 
 
-def _loads(chance: random.Random, job: _Entry, names: Sequence[str]) -> Iterator[_Entry]:
+def _loads(chance: random.Random, job: _Entry, plan: Plan, names: Sequence[str]) -> Iterator[_Entry]:
     """Yield one or two loads of a job, of which the first comes from another site than its owner."""
     others = [name for name in names if name != job["owner"]]
+    token_s = plan.predicted.first_token_ms / 1e3 / PREFILL_TOKENS
+    prompts = [50, *(tokens for tokens in (500, 1500) if tokens * token_s < MAX_PREFILL_S)]
     for site in [chance.choice(others), chance.choice(names)][: chance.choice((1, 2))]:
-        lengths = {"prompt_tokens": chance.choice((50, 500, 1500)), "answer_tokens": chance.choice((5, 20))}
+        lengths = {"prompt_tokens": chance.choice(prompts), "answer_tokens": chance.choice((5, 20))}
         yield {"job": job["name"], "from": site, "requests": chance.choice(("6/min", "12/min")), **lengths}
 
 

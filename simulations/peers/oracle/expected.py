@@ -21,9 +21,14 @@ class Finding(NamedTuple):
     what: str
     has_replicas: bool = False
     has_stated_context: bool = False
+    waits_for_memory: bool = False
     has_lost_owner: bool = False
     has_lost_device: bool = False
     has_lost_relay: bool = False
+    #: Whether a fault has made a healthy site seem lost.
+    had_gray_fault: bool = False
+    #: Whether workers that had their weights were left unused, or ended.
+    has_idle_workers: bool = False
     #: Whether the job is loading a ring that will decode faster than the quickest way would.
     loads_a_faster_ring: bool = False
 
@@ -50,7 +55,7 @@ EXPECTED: Final = (
     KnownFault(
         "a job waits for room for its stated context, although shorter requests would fit",
         (WAIT,),
-        lambda finding: finding.has_stated_context,
+        lambda finding: finding.has_stated_context and finding.waits_for_memory,
     ),
     KnownFault(
         "a recovery dials a relay that is gone", (WAIT, RELOAD, PROMISE), lambda finding: finding.has_lost_relay
@@ -58,7 +63,12 @@ EXPECTED: Final = (
     KnownFault(
         "a recovery lets clients wait for a faster ring, while a slower one could answer",
         (WAIT,),
-        lambda finding: finding.loads_a_faster_ring,
+        lambda finding: finding.loads_a_faster_ring and not finding.has_idle_workers,
+    ),
+    KnownFault(
+        "a job gives up its workers at a site that only seemed lost",
+        (WAIT, RELOAD),
+        lambda finding: finding.had_gray_fault and finding.has_idle_workers,
     ),
 )
 

@@ -1,7 +1,8 @@
 """Compares each job of a run with what its hardware could have done, once a second.
 
 1. No client waits longer than 1.5 times the quickest way back, plus 15 s. The time starts anew with each fault, and
-   when other jobs take memory. Nothing is judged during a *gray* fault, after which a site may or may not be usable.
+   when other jobs take memory. Nothing is judged during a *gray* fault, in which a site may or may not be usable,
+   nor after a poison prompt has broken a ring, which the job may rightly blame on a device.
 2. No healthy worker is ended only to load the same layers again.
 3. After the loss of one site, the pause that the status promised is off by at most a factor of two, or by 10 s.
 
@@ -130,7 +131,10 @@ class Oracle:
         if job.is_ready and all(sites[site].stays for site in job.successors.sites):
             watched.keepers = {**{site: sites[site].starts for site in job.successors.sites}, job.owner: None}
         if job.is_ready and not self._faults_since(now_s - CALM_S):
-            watched.steady_s, watched.steady_owner, watched.survival = now_s, job.owner, job.survival
+            watched.steady_s, watched.steady_owner = now_s, job.owner
+            # A promise is about the loss, and not about a queue that was there before it.
+            keeps_up = all(now_s - client.waits_since_s < PROMISE_S / 2 for client in self._clients_of(watched))
+            watched.survival = job.survival if keeps_up else None
 
     def _faults_since(self, since_s: float) -> list[InjectedFault]:
         return [each for each in self._injector.history if each.ended_s >= since_s]
@@ -142,7 +146,9 @@ class Oracle:
 
     def _long_waits(self, watched: _WatchedJob, owned: Sequence[OwnedJob]) -> Iterator[Finding]:
         job, now_s = watched.job, self._mesh.clock.now_s
-        changed_s = max([self._broken_s, self._unsure_until_s(), *(each.began_s for each in self._injector.history)])
+        if self._broken_s > watched.steady_s - CALM_S:
+            return
+        changed_s = max([self._unsure_until_s(), *(each.began_s for each in self._injector.history)])
         waits = {
             number: (name, max(since_s, changed_s), demand)
             for number, (name, since_s, demand) in enumerate(self._waits(watched))
@@ -153,7 +159,14 @@ class Oracle:
         promised_bytes = sum((Counter(other.held_bytes) for other in owned if other.id != job.id), Counter[str]())
         state = TrueState(self._mesh, job.id, self._injector.active, promised_bytes)
         rings = list(watched.rings.values())
-        ways = WaysBack(state, self._scenario.snapshot, watched.model, rings, may_move=_may_move(job))
+        ways = WaysBack(
+            state,
+            self._scenario.snapshot,
+            watched.model,
+            rings,
+            may_move=_may_move(job),
+            may_reshape=not (job.wanted.stages or job.wanted.shards),
+        )
         for number, (name, since_s, demand) in waits.items():
             way = ways.quickest(demand) if self._is_known(watched, state, demand) else NO_WAY
             deadline = _earlier(watched.deadlines.get(number), way, state, since_s=since_s, now_s=now_s)
@@ -163,7 +176,10 @@ class Oracle:
                 better = f"{deadline.way.words} would have taken {deadline.way.seconds:.1f} s"
                 is_faster = job.plan is not None and ways.is_faster(job.plan.stages, deadline.way, demand)
                 finding = self._finding(WAIT, f"{waited}, where {better}", watched)
-                yield finding._replace(loads_a_faster_ring=is_faster and not job.is_ready and not job.waiting)
+                yield finding._replace(
+                    loads_a_faster_ring=is_faster and not job.is_ready and not job.waiting,
+                    has_idle_workers=deadline.way.loaded > 0,
+                )
 
     def _waits(self, watched: _WatchedJob) -> Iterator[tuple[str, float, Demand]]:
         """Yield each client of a job, since when it waits, and for what."""
@@ -258,12 +274,15 @@ class Oracle:
         return Finding(
             check,
             what,
+            has_idle_workers=check == RELOAD,
             has_replicas=watched.has_replicas,
             has_stated_context=any(
                 job.name == watched.name and "context" in job.constraints for job in self._scenario.jobs
             ),
+            waits_for_memory=bool(watched.job.waiting),
             has_lost_owner=watched.steady_owner in hit or watched.steady_owner != watched.job.owner,
             has_lost_device=any(fault.device and fault.action is FaultAction.LOSE for fault in faults),
+            had_gray_fault=any(fault.action not in _CLEAN or fault.action is FaultAction.CUT for fault in faults),
             has_lost_relay=not hit.isdisjoint(self._mesh.network.relays),
         )
 

@@ -52,6 +52,8 @@ class WayBack(NamedTuple):
     seconds: float
     words: str
     ring: Ring = ()
+    #: How many of the ring's workers have their weights.
+    loaded: int = 0
 
 
 NO_WAY: Final = WayBack(math.inf, "no way")
@@ -60,11 +62,20 @@ NO_WAY: Final = WayBack(math.inf, "no way")
 class WaysBack:
     """The ways of a job whose `model` has served on these `rings`. Unless it `may_move`, no other device counts.
 
+    Unless it `may_reshape`, its user has fixed its stages or shards, and the third way does not count.
+
     `snapshot` has the true devices, and the links between the shards of any stage.
     """
 
     def __init__(
-        self, state: TrueState, snapshot: Snapshot, model: ModelSpec, rings: Sequence[Ring], *, may_move: bool
+        self,
+        state: TrueState,
+        snapshot: Snapshot,
+        model: ModelSpec,
+        rings: Sequence[Ring],
+        *,
+        may_move: bool,
+        may_reshape: bool,
     ) -> None:
         assert state.mesh.world.weights is not None
         self._state = state
@@ -74,6 +85,7 @@ class WaysBack:
         self._file_layers = named(self._world.models, model.name).layers
         self._rings = rings
         self._may_move = may_move
+        self._may_reshape = may_reshape
         self._costs: dict[Stage, StageCost | None] = {}
 
     def quickest(self, demand: Demand) -> WayBack:
@@ -81,10 +93,10 @@ class WaysBack:
         state = self._state
         devices = [key for key in state.free_bytes if state.route(demand.site, _site(key))]
         rings = [self._with_lost_replaced(ring, devices) for ring in self._rings]
-        if self._may_move:
+        if self._may_move and self._may_reshape:
             by_site = ([key for key in devices if _site(key) == site] for site in dict.fromkeys(map(_site, devices)))
             rings += (self._on_disks(some, max([_MIN_CONTEXT, *demand.texts])) for some in (devices, *by_site))
-        ways = (WayBack(self._seconds(ring, demand), self._described(ring), ring) for ring in rings if ring)
+        ways = (self._way(ring, demand) for ring in rings if ring)
         return min(ways, key=lambda way: way.seconds, default=NO_WAY)
 
     def is_faster(self, ring: Ring, way: WayBack, demand: Demand) -> bool:
@@ -94,10 +106,11 @@ class WaysBack:
             return False
         return self._pass_s(ring, demand, 1, 0) < self._pass_s(way.ring, demand, 1, 0)
 
-    def _described(self, ring: Ring) -> str:
+    def _way(self, ring: Ring, demand: Demand) -> WayBack:
         stays = [self._is_loaded(stage, shard) for stage in ring for shard in stage.shards]
         way = "the loaded ring" if all(stays) else "the workers that can stay" if any(stays) else "a load from disk"
-        return f"{way} on {', '.join(shard.key for stage in ring for shard in stage.shards)}"
+        devices = ", ".join(shard.key for stage in ring for shard in stage.shards)
+        return WayBack(self._seconds(ring, demand), f"{way} on {devices}", ring, sum(stays))
 
     # -- the first two ways
 
