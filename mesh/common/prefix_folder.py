@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 DEFAULT_SHARE: Final = 1 / 4
 DEFAULT_BYTES: Final = 32 << 30
 #: Pruning leaves this share of the cap free, and one worker may fill a quarter of that before it prunes again.
-_HEADROOM: Final = 1 / 8
+HEADROOM: Final = 1 / 8
 
 
 class PrefixFolder(NamedTuple):
@@ -39,13 +39,13 @@ class PrefixFolder(NamedTuple):
         cap = min(self.max_bytes, available) or min(DEFAULT_BYTES, DEFAULT_SHARE * available)
         fits = needed_bytes <= cap / 2
         for used_s, size, path in files:
-            if now_s - used_s <= self.ttl_s and used + fits * needed_bytes <= (1 - _HEADROOM) * cap:
+            if now_s - used_s <= self.ttl_s and used + fits * needed_bytes <= (1 - HEADROOM) * cap:
                 break
             used -= size
             with suppress(OSError):
                 path.unlink()
                 path.parent.rmdir()
-        return needed_bytes + int(cap * _HEADROOM / 4) if fits else 0
+        return needed_bytes + int(cap * HEADROOM / 4) if fits else 0
 
     def clear(self, model: str = "") -> int:
         """Delete one model's folder, or else the whole tier. Returns the bytes of the deleted entries."""

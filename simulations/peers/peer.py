@@ -24,6 +24,7 @@ from mesh.common.address import outbound_address
 from mesh.config import PeerConfig
 from mesh.config.values import OFF
 from mesh.daemon.host.places import CONNECT_S
+from mesh.daemon.host.prefixes import SitePrefixes
 from mesh.daemon.host.speed_test import TEST_S
 from mesh.daemon.host.workers import WorkerPool
 from mesh.daemon.jobs.appointments import Appointments
@@ -45,6 +46,7 @@ from simulations.peers.evictions import watch_evictions
 from simulations.peers.identities import CLUSTER, Identities
 from simulations.peers.lies import distort
 from simulations.peers.machine import SimulatedMachine
+from simulations.peers.prefixes import SimulatedPrefixes
 from simulations.peers.relay import SimulatedRelay
 from simulations.peers.stand_ins import Disk, Planner, adopt, at_once, inspect, serves
 from simulations.peers.switch import SimulatedSwitch
@@ -188,6 +190,14 @@ class SimulatedSite:
             failure = await stop_machine(departure, self.machine, partial(self._world.identities.wall_s, self.name))
             self.starts += 1
 
+    def _open_prefixes(self) -> SitePrefixes | None:
+        """Give the peer and its workers the disk tier, if the site has one."""
+        floor = self._world.floor
+        if (max_bytes := floor.prefix_cache_bytes.get(self.name)) is None:
+            return None
+        floor.prefix_files[self.name] = self.disk.prefixes
+        return cast("SitePrefixes", SimulatedPrefixes(self.name, self.disk.prefixes, max_bytes, self._world.network))
+
     async def _run_peer(self, sleep_failure: str) -> Departure | None:
         """Run a real peer's control plane on simulated processes, network and files. Returns its departure, if any."""
         process, network = self.process, self._world.network
@@ -250,6 +260,7 @@ class SimulatedSite:
                     serves=serves,
                     adopt=adopt,
                     files=files,
+                    prefixes=self._open_prefixes(),
                     refuses=self._refuses,
                     store=self.disk,
                     machine=self.machine,

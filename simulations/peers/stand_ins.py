@@ -22,6 +22,7 @@ from mesh.gossip.membership.absent import KnownSite
 from mesh.names.fingerprint import Fingerprint
 from mesh.protocol.prefixes import prefix_hashes
 from mesh.wire.v1 import mesh_pb2
+from simulations.peers.prefixes import PrefixFiles
 from topology.model import ModelSpec
 from topology.plan import Plan
 from topology.snapshot import Decoding, Device, Site, Snapshot
@@ -54,6 +55,7 @@ class Disk:
     #: The files of sleep and wake, by name.
     power: dict[str, bytes] = field(default_factory=dict)
     full: bool = False
+    prefixes: PrefixFiles = field(default_factory=PrefixFiles)
 
     def load(self) -> StoredJobs:
         """Return the stored records of the served jobs, and the tombstones of the ended ones."""

@@ -17,6 +17,8 @@ BREAKS, CRASHES, FAILS, FIRST_TOKEN = 1, 2, 3, 10
 POISONED_AT: Final = 2
 #: Seven of eight tokens repeat the token this many positions earlier.
 PERIOD: Final = 5
+#: Each byte of its hidden states, keys and values counts as this many: they are that much shorter than a real model's.
+BYTE_WEIGHT: Final = 16
 
 
 def state_after(model: str, tokens: Sequence[int]) -> int:

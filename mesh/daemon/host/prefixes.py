@@ -24,7 +24,7 @@ PRUNE_S: Final = 3600.0
 #: The most paths in a call between sites, the largest entry that is copied, and the pieces in which it travels.
 MAX_PATHS, MAX_ENTRY_BYTES, PIECE_BYTES = 8192, 1 << 30, 1 << 20
 #: Entries that are copied at once, so that round trips overlap.
-_COPIES: Final = 4
+COPIES: Final = 4
 _SECRET_FILE: Final = "secret"
 
 
@@ -86,7 +86,7 @@ class SitePrefixes:
 
         with trio.move_on_after(COPY_PREFIXES_DEADLINE_S):
             async with trio.open_nursery() as nursery:
-                for _ in range(_COPIES):
+                for _ in range(COPIES):
                     nursery.start_soon(copy_some)
 
     async def _copy(self, path: str, target: Path, read: Callable[[PrefixPiece], Awaitable[bytes]]) -> None:

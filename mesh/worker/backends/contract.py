@@ -26,6 +26,10 @@ if TYPE_CHECKING:
 MAX_SEQUENCES: Final = 128
 #: The text of the RequestError of a fork whose source has lost positions. The ring then starts the request anew.
 LOST_PREFIX: Final = "the cached prefix has lost positions of its sliding window"
+#: llama.cpp's attention scans the cached positions of all sequences and skips those of other sequences. Skipping this
+#: many times the hidden size takes as long as prefilling one position. Measured with SmolLM2 in Q4_1: 0.5 to 0.9 us
+#: against 9 ms. Both grow with a model's heads and layers, and the latter also with its width.
+GGML_WORTH_ROWS: Final = 16
 
 
 class BatchSlice(NamedTuple):

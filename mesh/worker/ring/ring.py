@@ -34,6 +34,7 @@ from mesh.worker.measures.pace import StepLog
 from mesh.worker.ring.cache.caches import Resumption, SequenceTable
 from mesh.worker.ring.cache.rewinding import snapshots_of
 from mesh.worker.ring.disk.messages import DONE, DiskMessage, Fetch, Lookup, Save, decode, encode
+from mesh.worker.ring.disk.store import EntryStore, OpenStore
 from mesh.worker.ring.epoch_channel import EpochChannel
 from mesh.worker.ring.frames import EndFrame, FailureFrame, FrameKind, ResultFrame, SampledTokens, StepFrame
 from mesh.worker.ring.group import OpenGroup, open_group
@@ -104,6 +105,7 @@ class Ring:
         collective_s: float | None = None,
         clock: Callable[[], float] = time.monotonic,
         open_group: OpenGroup = open_group,
+        open_store: OpenStore = EntryStore,
     ) -> None:
         """Set up this shard's part of the pipeline for an epoch.
 
@@ -127,6 +129,7 @@ class Ring:
             collective_s=collective_s,
             clock=clock,
             open_group=open_group,
+            open_store=open_store,
         )
         self._sampler = Sampler(sample, assignment.context, clock, assignment.model)
         head = head_of(backend) if assignment.drafting.head else None

@@ -22,6 +22,7 @@ from mesh.worker.ring.cache.caches import SequenceTable
 from mesh.worker.ring.cache.rewinding import has_replayed
 from mesh.worker.ring.cache.shard_disk import ShardDisk
 from mesh.worker.ring.disk.messages import DiskMessage, Save, encode
+from mesh.worker.ring.disk.store import EntryStore, OpenStore
 from mesh.worker.ring.frames import EndFrame, FailureFrame, Fork, FrameKind, StepFrame
 from mesh.worker.ring.group import OpenGroup, open_group
 from mesh.worker.ring.links import RingChannels
@@ -61,6 +62,7 @@ class StageRunner:
         collective_s: float | None = None,
         clock: Callable[[], float] = time.monotonic,
         open_group: OpenGroup = open_group,
+        open_store: OpenStore = EntryStore,
     ) -> None:
         self.steps = 0
         #: Sequences that failed on this or an earlier stage and have not ended yet.
@@ -68,7 +70,7 @@ class StageRunner:
         self.caches = caches
         self._a = assignment
         self._backend = backend
-        self.disk = ShardDisk(assignment, backend, caches, clock)
+        self.disk = ShardDisk(assignment, backend, caches, open_store, clock)
         self._links = links
         self._clock = clock
         self._step_log = step_log

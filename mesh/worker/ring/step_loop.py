@@ -52,6 +52,7 @@ from mesh.worker.ring.cache.caches import SequenceTable
 from mesh.worker.ring.cache.outputs import MAX_BYTES, MAX_SHARE, SPILLED_BYTES, ActivationStore
 from mesh.worker.ring.cache.rewinding import survives_epoch, with_rewinding
 from mesh.worker.ring.cache.spill import Spill
+from mesh.worker.ring.disk.store import EntryStore, OpenStore
 from mesh.worker.ring.epochs import EpochLoop
 from mesh.worker.ring.group import OpenGroup, open_group
 from mesh.worker.ring.links import RingChannels
@@ -88,10 +89,12 @@ class StepLoop(EpochLoop):
         clock: Callable[[], float] = time.monotonic,
         start_thread: StartThread = start_loader_thread,
         open_group: OpenGroup = open_group,
+        open_store: OpenStore = EntryStore,
     ) -> None:
         super().__init__(inbox, emit, links=links, clock=clock)
         self._start_thread = start_thread
         self._open_group = open_group
+        self._open_store = open_store
         self._load = with_rewinding(load)
         self._sample = sample
         self._model: Backend | None = None
@@ -430,6 +433,7 @@ class StepLoop(EpochLoop):
             completions=self._draft_holder.completions,
             clock=self._clock,
             open_group=self._open_group,
+            open_store=self._open_store,
         )
 
     def _prepared(self) -> Assignment:

@@ -18,15 +18,24 @@ import numpy as np
 from mesh.errors import RequestError
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.sequences import is_branch
-from mesh.worker.backends.contract import MAX_SEQUENCES, BatchOutput, BatchSlice
+from mesh.worker.backends.contract import GGML_WORTH_ROWS, MAX_SEQUENCES, BatchOutput, BatchSlice, check_records
 from mesh.worker.blame import DeviceLost
 from simulations.peers.stand_ins import named, stored_bytes
-from simulations.peers.tokens import BREAKS, CRASHES, FAILS, POISONED_AT, VOCABULARY, advance, next_token, state_after
-from simulations.peers.workers.fabric import BYTE_WEIGHT
+from simulations.peers.tokens import (
+    BREAKS,
+    BYTE_WEIGHT,
+    CRASHES,
+    FAILS,
+    POISONED_AT,
+    VOCABULARY,
+    advance,
+    next_token,
+    state_after,
+)
 from simulations.peers.workers.process import SegmentationFault, SimulatedWorker
 from simulations.peers.workers.timing import SimulatedGroup, stage_of
-from topology.cost.weights import spanned_bytes
-from topology.model import ModelSpec, state_slots
+from topology.cost.weights import kv_bytes, spanned_bytes
+from topology.model import GGML, JAX, ModelSpec, state_slots
 from topology.network.encodings import coded_bytes
 from topology.plan import Stage
 
@@ -193,7 +202,7 @@ class HashBackend:
 
         The cache needs no change, because the hashes are the same at all layers.
         """
-        narrower = HashBackend(self._worker, a)
+        narrower = (type(self) if self.can_rewind else HashBackend)(self._worker, a)
         narrower._cache = self._cache
         self.close()
         return narrower
@@ -262,3 +271,56 @@ class RecurrentHashBackend(HashBackend):
         self._snapshots = {seq_id: self._snapshots[seq_id] for seq_id in self._cache}
         held, slots = sum(1 + len(each) for each in self._snapshots.values()), state_slots(self.assignment.requests)
         self._require(held <= slots, f"{held} recurrent states are held in {slots} slots")
+
+
+class StoringHashBackend(HashBackend):
+    """The same, which keeps and loses prefixes as its assignment's real backend does.
+
+    Implements `mesh.worker.backends.contract.StoringBackend`. A record has the hash at a slice's end and its tokens,
+    padded so that it weighs as much as a layer's keys and values.
+    """
+
+    def __init__(self, worker: SimulatedWorker, assignment: Assignment) -> None:
+        super().__init__(worker, assignment)
+        model = named(worker.world.models, assignment.model)
+        shard = stage_of(model, {worker: assignment}).rank0
+        kind = next(each.kind for each in worker.world.sites[worker.site].devices if each.name == shard.device)
+        self.numeric_class = shard.held
+        self.cache_layout = "" if assignment.backend == JAX else "simulated"
+        self.saves_when_idle = False
+        if assignment.backend == GGML:
+            self.numeric_class += f" on {kind} {assignment.cache.cache_format}"
+            self.prefix_ttl_rows = GGML_WORTH_ROWS * model.hidden
+            self.saves_when_idle = kind != "cpu" and not (model.attention and model.attention.window)
+        #: What one position takes in one layer.
+        self._position_bytes = kv_bytes(model, shard.kv_heads[1] - shard.kv_heads[0], 1)
+        if (form := model.format(shard.held)) is not None:
+            self._position_bytes = round(self._position_bytes * model.cached_bytes(form) / model.element_bytes)
+
+    def export_cache(self, part: BatchSlice) -> list[bytes]:
+        """Return a record of a slice of a sequence for each layer."""
+        text, hashes = self._cache[part.seq_id]
+        end, layers = part.position + part.num_tokens, self.assignment.end - self.assignment.start
+        self._require(end <= len(text), f"{end} positions of {len(text)} are to be saved")
+        size_bytes = part.num_tokens * self._position_bytes
+        if self.saves_when_idle:
+            self._worker.copy(layers * size_bytes)
+        record = struct.pack(f"<Q{part.num_tokens}H", hashes[end - 1], *text[part.position : end])
+        return [record.ljust(size_bytes // BYTE_WEIGHT, b"\0")] * layers
+
+    def import_cache(self, part: BatchSlice, records: Sequence[bytes], states: Sequence[bytes] | None) -> None:
+        """Fill a slice from records. Those of another text change the tokens, as a wrong cache in memory does."""
+        check_records(self.assignment.end - self.assignment.start, records, states)
+        saved_hash, *tokens = struct.unpack_from(f"<Q{part.num_tokens}H", records[0])
+        _, hashes = self._append(part, [(token, None, self.assignment.start) for token in tokens])
+        if hashes[-1] != saved_hash or len(set(records)) > 1:
+            hashes[-1] = advance(hashes[-1], 1)
+        self._worker.world.counts["loaded_segments"] += self.assignment.rank0
+        self._check_capacity()
+
+
+def backend_of(worker: SimulatedWorker, assignment: Assignment) -> HashBackend:
+    """Return a new backend of the kind that the worker's world has."""
+    if worker.world.recurrent:
+        return RecurrentHashBackend(worker, assignment)
+    return (StoringHashBackend if worker.world.prefix_cache_bytes else HashBackend)(worker, assignment)

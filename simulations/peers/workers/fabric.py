@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
+from simulations.peers.tokens import BYTE_WEIGHT
 from simulations.peers.virtual.network import PeerNetwork, VirtualStream
 from transport.base import Buffer, BulkSource
 from transport.errors import ChannelBroken, ChannelClosed, TransportError
@@ -18,8 +19,6 @@ from transport.tickets import DONE, CompletedTicket, again
 
 #: How long a pipe may make no progress: `transport.tcp` fails when the other kernel is silent for this long.
 SILENCE_S: Final = 20.0
-#: Each byte counts as this many on the network: simulated hidden states are that much shorter than a model's.
-BYTE_WEIGHT: Final = 16
 #: The delay of bulk data relative to other messages, and the size of its pieces.
 BULK_DELAY_S, BULK_PIECE_BYTES = 0.005, 1 << 16
 

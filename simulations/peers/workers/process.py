@@ -27,6 +27,7 @@ from mesh.worker.inbox import CommandQueue
 from mesh.worker.process import ALIVE_S
 from mesh.worker.ring.epochs import EpochLoop
 from mesh.worker.ring.links import RingChannels
+from simulations.peers.prefixes import PrefixFiles
 from simulations.peers.stand_ins import MODEL
 from simulations.peers.virtual.network import PeerNetwork
 from simulations.peers.virtual.pipes import Input, VirtualStdout
@@ -83,6 +84,10 @@ class WorkerWorld:
     counts: Counter[str] = field(default_factory=Counter)
     #: Until when each device computes, if the workers on a device take turns. Otherwise each has it to itself.
     computing_until_s: dict[str, float] | None = None
+    #: The cap of each site's disk tier. Without any, prefixes stay in memory alone, and until their room is needed.
+    prefix_cache_bytes: Mapping[str, int] = field(default_factory=dict)
+    #: The entries of each site that has a disk tier.
+    prefix_files: dict[str, PrefixFiles] = field(default_factory=dict)
 
 
 class SimulatedWorker:
@@ -194,6 +199,10 @@ class SimulatedWorker:
         queue_s = (worker._reading_until_s for worker in self.world.workers if worker.site == self.site)
         self._reading_until_s = max([self.now_s(), *queue_s]) + size_bytes / self.world.read_bytes_per_s
         return self._reading_until_s - self.now_s()
+
+    def copy(self, size_bytes: int) -> None:
+        """Spend the time in which keys and values travel between the device and the site's disk."""
+        self.spend(size_bytes / self.world.read_bytes_per_s)
 
     def after_step(self, effect: Callable[..., object], *arguments: Any) -> None:
         """Call `effect` when the simulation has reached the worker's own clock. Effects keep their order."""

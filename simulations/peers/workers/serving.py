@@ -7,17 +7,20 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import cast
 
+from mesh.common.prefix_folder import PrefixFolder
 from mesh.errors import MeshError, WorkerError
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.worker import Command, Connect, Epoch, Prepare, ProtocolError
 from mesh.worker.backends.contract import Backend, Progress
 from mesh.worker.backends.extended_stage import ExtendedStage
 from mesh.worker.blame import DeviceLost
+from mesh.worker.ring.disk.store import EntryStore
 from mesh.worker.ring.group import TimedGroup
 from mesh.worker.ring.ring import Ring
 from mesh.worker.ring.roles import is_background, stands_by
 from mesh.worker.ring.step_loop import StepLoop
-from simulations.peers.workers.backend import HashBackend, RecurrentHashBackend, sample
+from simulations.peers.prefixes import SimulatedEntryStore
+from simulations.peers.workers.backend import HashBackend, backend_of, sample
 from simulations.peers.workers.draft_model import HashDraftBackend, draft_assignment
 from simulations.peers.workers.process import SimulatedWorker
 from simulations.peers.workers.timing import SimulatedGroup
@@ -65,6 +68,7 @@ class ServingLoop(StepLoop):
             clock=worker.now_s,
             start_thread=self._start_loader,
             open_group=self._join_group,
+            open_store=self._open_prefixes,
         )
         self._worker = worker
         self._loader: _LoaderThread | None = None
@@ -96,6 +100,10 @@ class ServingLoop(StepLoop):
             self._group = SimulatedGroup(self._worker, shards, pipes)
         return cast("TimedGroup | None", self._group)
 
+    def _open_prefixes(self, folder: PrefixFolder) -> EntryStore:
+        files = self._worker.world.prefix_files[self._worker.site]
+        return cast("EntryStore", SimulatedEntryStore(files, folder.max_bytes, self._worker.copy))
+
     def _work(self) -> bool:
         return not (self._group is not None and self._group.would_hang()) and super()._work()
 
@@ -126,7 +134,7 @@ class ServingLoop(StepLoop):
         missing = sum(not any(each.start <= layer < each.end for each in loaded) for layer in layers)
         if former is not None:
             former.close()
-        backend = (RecurrentHashBackend if self._worker.world.recurrent else HashBackend)(self._worker, assignment)
+        backend = backend_of(self._worker, assignment)
         progress(0, backend.weight_bytes)
         seconds = MIN_LOAD_S + self._worker.read_s(missing / len(layers) * backend.weight_bytes)
         if self._loader is not None and self._loader.running:

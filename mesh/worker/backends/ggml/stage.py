@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import numpy as np
 from gguf import GGML_QUANT_SIZES, GGMLQuantizationType
@@ -20,7 +20,7 @@ from mesh.models.gguf_parts import gguf_of, parts_and_head
 from mesh.models.head_files import tapping_head_file
 from mesh.models.resolve import resolve
 from mesh.protocol.assignment import Assignment
-from mesh.worker.backends.contract import BatchOutput, BatchSlice, check_records
+from mesh.worker.backends.contract import GGML_WORTH_ROWS, BatchOutput, BatchSlice, check_records
 from mesh.worker.backends.ggml.cache import SequenceCache
 from mesh.worker.backends.ggml.context import Context, sequence_slots
 from mesh.worker.backends.ggml.draft_head import nextn_functions
@@ -44,11 +44,6 @@ from mesh.worker.log import tell
 from mesh.worker.measures.memory import check_bytes
 from topology.units import format_bytes
 
-#: llama.cpp's attention scans the cached positions of all sequences and skips those of other sequences. Skipping this
-#: many times the hidden size takes as long as prefilling one position. Measured with SmolLM2 in Q4_1: 0.5 to 0.9 us
-#: against 9 ms. Both grow with a model's heads and layers, and the latter also with its width.
-_WORTH_ROWS: Final = 16
-
 
 class GgmlStage(WholeStage):
     """The llama.cpp backend for one stage. Create it with `load`."""
@@ -58,7 +53,7 @@ class GgmlStage(WholeStage):
         self._context, self.head = context, context.head
         self._taps = CarriedTaps(a, held.hidden)
         self.can_rewind = not context.recurrent
-        self.prefix_ttl_rows = _WORTH_ROWS * held.hidden
+        self.prefix_ttl_rows = GGML_WORTH_ROWS * held.hidden
         self._checks_rows = bool(context.backend) or context.recurrent
         #: Whether the present step's logits may stay in llama.cpp's buffer.
         self._lends_logits = False

@@ -20,7 +20,7 @@ from mesh.worker.backends.contract import Backend, BatchSlice, StoringBackend, c
 from mesh.worker.blame import fault_of_request
 from mesh.worker.ring.cache.caches import SequenceTable
 from mesh.worker.ring.disk.messages import DONE, DiskMessage, Fetch, Inventory, Lookup, Save
-from mesh.worker.ring.disk.store import EntryStore
+from mesh.worker.ring.disk.store import EntryStore, OpenStore
 
 #: Raised whenever a backend's records change their form. Entries of another version are misses, and expire.
 _FORMAT: Final = 1
@@ -40,7 +40,14 @@ class _Unsaved(NamedTuple):
 class ShardDisk:
     """The disk tier of the shard with the assignment `a`. It holds nothing if the job or the site has turned it off."""
 
-    def __init__(self, a: Assignment, backend: Backend, caches: SequenceTable, clock: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        a: Assignment,
+        backend: Backend,
+        caches: SequenceTable,
+        open_store: OpenStore,
+        clock: Callable[[], float],
+    ) -> None:
         self._a, self._caches, self._clock = a, caches, clock
         #: By sequence id, the segments whose keys and values wait for `save_next`.
         self._unsaved: dict[int, deque[_Unsaved]] = {}
@@ -50,7 +57,7 @@ class ShardDisk:
         self._store: EntryStore | None = None
         layout = ""
         if a.cache.disk_tier and a.cache.prefix_folder and cache_layout(backend):
-            self._store = EntryStore(PrefixFolder(*a.cache.prefix_folder))
+            self._store = open_store(PrefixFolder(*a.cache.prefix_folder))
             share = (a.shard.kv_heads, a.shard.heads, a.shard.columns) if a.size > 1 else ()
             layout = name_of(_FORMAT, backend.numeric_class, cache_layout(backend), share)
         rows_layout = name_of(layout, a.link.wire_dtype or a.dtype, a.link.code, a.drafting.taps, a.images)

@@ -127,3 +127,7 @@ class EntryStore:
 
     def _path(self, segment: Segment, entry: Entry) -> Path:
         return Path(self._folder.path, segment.folder, entry.name)
+
+
+#: Opens a site's disk tier. The simulator's has no files.
+OpenStore = Callable[[PrefixFolder], EntryStore]
