@@ -48,6 +48,9 @@ class ScenarioLoad:
 
     Requests either begin at the rate `requests_per_s`, whether or not earlier ones have ended, or each of `streams`
     sends its next request when the last one has ended. The other of the two is 0.
+
+    With several `turns`, the same holds for conversations. Each answer is then followed by a break, and the next prompt
+    has all the text so far and `turn_tokens` more.
     """
 
     site: str
@@ -56,6 +59,18 @@ class ScenarioLoad:
     answer_tokens: int
     requests_per_s: float = 0.0
     streams: int = 0
+    turns: int = 1
+    turn_tokens: int = 0
+    break_s: float = 0.0
+
+    def prompt_tokens_at(self, turn: int) -> int:
+        """The length of a turn's prompt. The first turn is 0."""
+        return self.prompt_tokens + turn * (self.answer_tokens + self.turn_tokens)
+
+    @property
+    def longest_text(self) -> int:
+        """The tokens of the last turn's prompt and answer."""
+        return self.prompt_tokens_at(self.turns - 1) + self.answer_tokens
 
 
 class FaultAction(StrEnum):

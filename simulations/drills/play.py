@@ -332,6 +332,7 @@ async def ask(
                 if chunk.timings:
                     answer.turns.append((time.time(), chunk.timings))
                 hear(answer, chunk.text)
+        answer.cached_tokens = stream.generation.timings.get("cached", 0)
     except MeshError as error:
         answer.error = str(error)
     except trio.Cancelled:

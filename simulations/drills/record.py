@@ -39,6 +39,8 @@ class ObservedRequest:
     broken_off: bool = False
     #: The end time and the `timings` of each pass around the ring.
     turns: list[tuple[float, Mapping[str, Any]]] = field(default_factory=list)
+    #: How many tokens of the prompt came from the prefix cache.
+    cached_tokens: int = 0
 
     def gaps(self, since_s: float) -> list[tuple[float, int]]:
         """(seconds, index of the later token) of every gap between two tokens that ended after `since_s`."""

@@ -87,7 +87,7 @@ class Adviser:
         request = next(each for each in seen.requests if figures.first_token_s(each, seen) == value_s)
         alike = (each for each in self._requests(request.job) if each.prompt_tokens == request.prompt_tokens)
         best_s = min((figures.first_token_s(each, seen) for each in alike if each.tokens_s), default=0.0)
-        if best_s > limit_s:
+        if best_s > limit_s and not request.has_lost_prefix:
             yield f"Even the quickest prompt of {request.prompt_tokens} tokens took {span(best_s)}."
             yield from self._faster(request.job, "first_token_ms", best_s / max(limit_s, 1e-9))
             return
@@ -109,7 +109,11 @@ class Adviser:
         record = WaitRecord(self._scenario, self._seen, wait)
         yield from record.sentences()
         fault = record.fault
-        if fault is not None and self._is_on_their_way(fault, record):
+        if (turn := record.lost_turn) is not None:
+            prompt_tokens = turn.prompt_tokens  # any other ring would have to compute them too
+        if turn is not None and not record.was_down:
+            yield "Only its own ring keeps a prefix, while it has room. Shorter texts or faster devices cut the wait."
+        elif fault is not None and self._is_on_their_way(fault, record):
             yield f"The fault lay between these clients and the job's owner {record.before.owner}."
             yield f"Give {record.site} a second line, or devices for the whole model and a job of its own."
         elif fault is not None and not record.had_moved:

@@ -12,7 +12,7 @@ from typing import Final
 from mesh.protocol.job_states import WAITING, JobState
 from simulations.rehearsal import figures
 from simulations.rehearsal.figures import TokenPause
-from simulations.rehearsal.observations import OWNERLESS, Observations, ObservedJob
+from simulations.rehearsal.observations import OWNERLESS, Observations, ObservedJob, ObservedRequest
 from simulations.rehearsal.outcomes import NOTICEABLE_S, FaultWindow
 from simulations.rehearsal.words import clock_time, counted, listed, ring_sites, span
 from topology.scenario import FaultAction, MeshScenario, TimedFault
@@ -77,6 +77,12 @@ class WaitRecord:
         """How many other requests of the job were open at the end of the wait."""
         return max(0, figures.open_at(self._requests, self._seen, self.wait.ended_s) - 1)
 
+    @property
+    def lost_turn(self) -> ObservedRequest | None:
+        """The turn of a conversation whose first token has ended the wait, if it had lost its prefix."""
+        lost = (each for each in self._requests if each.load == self.wait.load and each.has_lost_prefix)
+        return next((each for each in lost if not each.error and each.tokens_s[:1] == [self.wait.ended_s]), None)
+
     def _is_behind(self, fault: TimedFault) -> bool:
         """Whether a fault has hit the job or its clients, and it or the requests that it held up reach the wait."""
         window = FaultWindow(self._scenario, self._seen, fault)
@@ -103,6 +109,8 @@ class WaitRecord:
         else:
             yield f"{waited}, although it had a ready ring."
             yield from self._of_speed()
+        if (turn := self.lost_turn) is not None:
+            yield f"A turn had lost its prefix: {turn.cached_tokens} of its {turn.prompt_tokens} tokens were cached."
         if fault is not None:
             yield from self._of_fault(fault)
 

@@ -4,6 +4,9 @@ A *pause* is a time in which a user waits for a token that is due. That is any g
 any time in which a load with open requests gets no token at all, whatever other loads get. A prompt's prefill is no
 pause: a first token is due only after the shortest time that any prompt of its length took at its job.
 
+A conversation's later turn is due as soon as one that finds its prefix cached. So computing a lost prefix again is a
+pause, also while the load's other conversations get tokens.
+
 The *rate* is the median of the answers' tokens/s, without their first tokens.
 """
 
@@ -45,7 +48,7 @@ def pauses(seen: Observations) -> Iterator[TokenPause]:
         by_load[request.job, request.load].append(request)
         moments = [*request.tokens_s, end_s(request, seen)] if has_failed(request) else request.tokens_s
         yield from (TokenPause(request.job, request.load, *gap) for gap in pairwise(moments))
-        if request.tokens_s:
+        if request.tokens_s and not request.repeated_tokens:
             alike = request.job, request.prompt_tokens
             prefill_s[alike] = min(prefill_s.get(alike, math.inf), first_token_s(request, seen))
     for requests in by_load.values():
@@ -57,8 +60,12 @@ def _silences(
 ) -> Iterator[TokenPause]:
     """Yield the times from a first token that is due, or a request that fails, until the next token of their load."""
     tokens_s = sorted(at_s for request in requests for at_s in request.tokens_s)
+    turn_prefill_s = _turn_prefills_s(requests)
     for request in requests:
-        due_s = min(request.began_s + prefill_s.get((request.job, request.prompt_tokens), 0.0), end_s(request, seen))
+        usual_s = prefill_s.get((request.job, request.prompt_tokens), 0.0)
+        if request.repeated_tokens:
+            usual_s = turn_prefill_s.get(request.prompt_tokens, 0.0)
+        due_s = min(request.began_s + usual_s, end_s(request, seen))
         if has_failed(request) and request.tokens_s:
             due_s = request.tokens_s[-1]
         later = bisect_right(tokens_s, due_s)
@@ -68,7 +75,23 @@ def _silences(
                 request.job, request.load, due_s, tokens_s[later] if later < len(tokens_s) else seen.ended_s
             )
         elif request.tokens_s and request.tokens_s[0] > due_s:
-            yield TokenPause(request.job, request.load, due_s, tokens_s[later])
+            until_s = request.tokens_s[0] if request.has_lost_prefix else tokens_s[later]
+            yield TokenPause(request.job, request.load, due_s, until_s)
+
+
+def _turn_prefills_s(requests: Sequence[ObservedRequest]) -> dict[int, float]:
+    """By prompt length, the time that a load's turns may take if they find their prefix. Empty if none has.
+
+    A turn may be the only one of its length, so the others bound it too: its new tokens attend to the whole text, and
+    so take at most as much longer as that text is.
+    """
+    quickest_s: dict[int, float] = {}
+    for turn in requests:
+        if turn.repeated_tokens and turn.tokens_s and not turn.has_lost_prefix:
+            took_s = turn.tokens_s[0] - turn.began_s
+            quickest_s[turn.prompt_tokens] = min(quickest_s.get(turn.prompt_tokens, math.inf), took_s)
+    lengths = {turn.prompt_tokens for turn in requests if turn.repeated_tokens and quickest_s}
+    return {own: min(took_s * max(1, own / other) for other, took_s in quickest_s.items()) for own in lengths}
 
 
 def has_failed(request: ObservedRequest) -> bool:

@@ -29,6 +29,15 @@ class ObservedRequest:
     count: int = 1
     #: The index of its load in the scenario.
     load: int = 0
+    #: In a conversation: the length of the prompt before, with which this one begins.
+    repeated_tokens: int = 0
+    #: How many tokens of its prompt came from the prefix cache.
+    cached_tokens: int = 0
+
+    @property
+    def has_lost_prefix(self) -> bool:
+        """Whether the request is a turn for which the text so far had to be computed again, or a part of it."""
+        return self.cached_tokens < self.repeated_tokens
 
 
 class ObservedJob(NamedTuple):

@@ -238,7 +238,7 @@ class JobPredictor:
     @property
     def _positions(self) -> int:
         """The tokens in flight at the worst moment."""
-        return sum((load.prompt_tokens + load.answer_tokens) * max(1, load.streams) for load in self._loads)
+        return sum(load.longest_text * max(1, load.streams) for load in self._loads)
 
     def _changed(self, change: JobChange) -> ScenarioJob:
         return replace(self.job, constraints={**self.job.constraints, **change.constraints}, **change.keys)

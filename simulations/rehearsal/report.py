@@ -21,7 +21,7 @@ from topology.weights.estimate import READ_BYTES_PER_S
 
 #: What a simulated run takes for granted beyond its file.
 SIMULATED_ASSUMPTIONS: Final = (
-    "speeds are the planner's predictions, no draft token is accepted, and prompts share no prefix",
+    "speeds are the planner's predictions, no draft token is accepted, and only a conversation's turns share a prefix",
     f"disks read {READ_BYTES_PER_S / 1e9:g} GB/s, and a client gives up after {IDLE_S:g} s without progress",
 )
 #: The heading of a run's violations.

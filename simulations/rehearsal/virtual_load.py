@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import random
-from typing import Final
+from dataclasses import replace
+from functools import partial
 
 import trio
 
@@ -15,12 +16,9 @@ from simulations.peers.simulated_mesh import SimulatedMesh
 from simulations.peers.tokens import FIRST_TOKEN, VOCABULARY, tokens_of
 from simulations.peers.user import Client
 from simulations.peers.virtual.process import VirtualProcess
-from simulations.rehearsal.observations import ObservedRequest
+from simulations.rehearsal.conversations import begun_turn, send_conversations
 from simulations.rehearsal.virtual_observer import VirtualObserver
 from topology.scenario import ScenarioLoad
-
-#: How long a stream waits after a failed request.
-RETRY_S: Final = 1.0
 
 
 class VirtualLoad:
@@ -68,31 +66,18 @@ class VirtualLoad:
             job = await client.job(self._job_id)
             self.is_connected = True
             await self._begun.wait()
-            async with trio.open_nursery() as nursery:
-                for _ in range(self._load.streams):
-                    nursery.start_soon(self._stream, job)
-                if self._load.requests_per_s:
-                    await self._ask_at_rate(job, nursery)
+            await send_conversations(
+                self._load, lambda: partial(self._ask, job, []), lambda: self._until_s - self._observer.now_s
+            )
         finally:
             client.close()
 
-    async def _ask_at_rate(self, job: aio.Job, nursery: trio.Nursery) -> None:
-        interval_s = 1 / self._load.requests_per_s
-        nursery.start_soon(self._ask, job)
-        while self._observer.now_s + interval_s < self._until_s:
-            await trio.sleep(interval_s)
-            nursery.start_soon(self._ask, job)
-
-    async def _stream(self, job: aio.Job) -> None:
-        while self._observer.now_s < self._until_s:
-            if not await self._ask(job):
-                await trio.sleep(RETRY_S)
-
-    async def _ask(self, job: aio.Job) -> bool:
-        """Send one request with a new prompt, and record it. Returns whether it got the right tokens."""
+    async def _ask(self, job: aio.Job, text: list[int], turn: int) -> bool:
+        """Send a turn, and record it. Returns whether it got the right tokens, which it adds to the `text` so far."""
         load, observer = self._load, self._observer
-        prompt = self._chance.choices(range(FIRST_TOKEN, VOCABULARY), k=load.prompt_tokens)
-        request = ObservedRequest(load.job, observer.now_s, prompt_tokens=load.prompt_tokens, load=self._number)
+        text += self._chance.choices(range(FIRST_TOKEN, VOCABULARY), k=load.prompt_tokens_at(turn) - len(text))
+        prompt = list(text)
+        request = replace(begun_turn(load, turn, observer.now_s), load=self._number)
         observer.seen.requests.append(request)
         offset_s = request.began_s - trio.current_time()  # time that is skipped meanwhile is no gap in the answer
         tokens: list[int] = []
@@ -109,10 +94,13 @@ class VirtualLoad:
             request.error = str(error)
             log.errors[request.error] = error
         else:
+            request.cached_tokens = stream.generation.timings.get("cached", 0)
             model = observer.jobs[self._job_id].model.name
             if tokens != tokens_of(model, prompt, load.answer_tokens, repeats=False):
                 request.error = "its tokens are not those of an undisturbed answer"
                 log.has_wrong_answer = True
         log.open.remove(waiting)
         request.ended_s = trio.current_time() + offset_s
+        if not request.error:
+            text += tokens
         return not request.error

@@ -9,6 +9,7 @@ from typing import Final, TypedDict
 
 import networkx as nx
 
+from mesh.common.prefix_folder import DEFAULT_BYTES, DEFAULT_SHARE
 from mesh.config import PeerConfig
 from mesh.config.values import NO_DEVICE
 from mesh.errors import ConfigError
@@ -114,6 +115,10 @@ def _equip_as_described(mesh: SimulatedMesh, scenario: MeshScenario) -> None:
     mesh.floor.overheads = MEASURED
     mesh.floor.repeats = False
     mesh.floor.computing_until_s = {}
+    if any(load.turns > 1 for load in scenario.loads):  # other prompts share no prefix
+        free_bytes = {site.name: scenario.disk_bytes.get(site.name, math.inf) for site in sites}
+        caps = {name: round(min(DEFAULT_BYTES, DEFAULT_SHARE * free)) for name, free in free_bytes.items()}
+        mesh.floor.prefix_cache_bytes = caps
     mesh.floor.read_bytes_per_s = READ_BYTES_PER_S
     mesh.world.weights = _disks(scenario, network)
     mesh.world.weights.beside_lines = {pair for pair, link in links.items() if link.rtt_s < LINE_RTT_S}

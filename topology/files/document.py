@@ -31,6 +31,8 @@ _SYNONYMS = {
     "requests": ("rate",),
     "streams": ("concurrency", "users"),
     "answer_tokens": ("output_tokens", "max_tokens", "completion_tokens"),
+    "turns": ("rounds", "steps", "messages"),
+    "break": ("pause", "think_time", "idle", "wait"),
     "slowdown": ("by", "factor"),
     "lose": ("fail", "down"),
     "kill": ("crash",),

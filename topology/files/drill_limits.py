@@ -36,8 +36,9 @@ def check_drill_load(scenario: MeshScenario) -> None:
             raise FormatError(
                 f"jobs[{index}].constraints.context", f"{job.model.name} allows at most {job.model.context}"
             )
-    requests = sum(load.requests_per_s for load in scenario.loads) * scenario.duration_s
-    tokens = sum(load.requests_per_s * load.answer_tokens for load in scenario.loads) * scenario.duration_s
+    counts = [(load, load.requests_per_s * load.turns * scenario.duration_s) for load in scenario.loads]
+    requests = sum(count for _, count in counts)
+    tokens = sum(count * load.answer_tokens for load, count in counts)
     _check("load", requests, MAX_DRILL_REQUESTS, "requests in its duration")
     _check("load", tokens, MAX_DRILL_ANSWER_TOKENS, "answer tokens in its duration")
     _check("load", sum(load.streams for load in scenario.loads), MAX_DRILL_STREAMS, "streams")

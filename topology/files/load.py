@@ -1,11 +1,13 @@
 """The `load` of a cluster file, and the load of a job that has none.
 
 {"from": "office", "requests": "2/min", "prompt_tokens": 2000, "answer_tokens": 200}
+{"streams": 3, "turns": 20, "prompt_tokens": 20000, "turn_tokens": 1500, "break": "10 s"}
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 
 from pydantic import Field
@@ -24,6 +26,7 @@ from topology.files.document import (
 from topology.files.jobs import JobEntry
 from topology.files.quantities import (
     Frequency,
+    Time,
 )
 from topology.files.site_names import SiteNames
 from topology.scenario import ScenarioJob, ScenarioLoad
@@ -34,6 +37,9 @@ MAX_TOKENS: Final = 1 << 24
 #: A light load: its requests a second, and the tokens of an answer. A prompt has `PREFILL_TOKENS`.
 LIGHT_REQUESTS_PER_S: Final = 2 / 60
 ANSWER_TOKENS: Final = 128
+MAX_TURNS: Final = 1000
+#: A conversation's turns, the tokens that each adds to the text so far, and the seconds between them.
+TURNS, TURN_TOKENS, BREAK_S = 10, 128, 10.0
 
 
 class LoadEntry(Document):
@@ -45,10 +51,22 @@ class LoadEntry(Document):
     streams: Count | None = Field(None, ge=1, le=MAX_STREAMS, description="Clients that ask again after each answer")
     prompt_tokens: Count | None = Field(None, ge=1, le=MAX_TOKENS)
     answer_tokens: Count | None = Field(None, ge=1, le=MAX_TOKENS)
+    turns: Count | None = Field(
+        None, ge=1, le=MAX_TURNS, description="Requests of a conversation, which share a prefix"
+    )
+    turn_tokens: Count | None = Field(None, ge=1, le=MAX_TOKENS, description="What a turn adds to the text so far")
+    break_s: Time | None = Field(None, alias="break", description="From an answer to its client's next turn")
+
+    @property
+    def is_conversation(self) -> bool:
+        """Whether the entry's requests come in turns."""
+        return self.turns > 1 if self.turns else (self.turn_tokens, self.break_s) != (None, None)
 
     @property
     def is_complete(self) -> bool:
         """Whether the entry leaves nothing to defaults."""
+        if self.is_conversation and None in (self.turns, self.turn_tokens, self.break_s):
+            return False
         return all((self.site, self.requests or self.streams, self.prompt_tokens, self.answer_tokens))
 
 
@@ -60,20 +78,40 @@ def read_load(entry: LoadEntry, jobs: Sequence[ScenarioJob], names: SiteNames) -
     answer_tokens = entry.answer_tokens or _within(ANSWER_TOKENS, (context - (entry.prompt_tokens or 0)) // 2)
     prompt_tokens = entry.prompt_tokens or _within(PREFILL_TOKENS, context - answer_tokens)
     if prompt_tokens + answer_tokens > context:
-        advice = ", or raise its constraint context" if context < job.model.context else ""
         raise FormatError(
             "prompt_tokens" if prompt_tokens >= answer_tokens else "answer_tokens",
             f"a prompt of {prompt_tokens} and an answer of {answer_tokens} tokens exceed the context of {job.name}, "
-            f"which is {context}: shorten them{advice}",
+            f"which is {context}: shorten them{_or_longer(job)}",
         )
-    return ScenarioLoad(
+    streams = entry.streams or int(entry.is_conversation and not entry.requests)
+    load = ScenarioLoad(
         site=entry.site and names.site(entry.site, "from"),
         job=job.name,
         prompt_tokens=prompt_tokens,
         answer_tokens=answer_tokens,
-        requests_per_s=0.0 if entry.streams else entry.requests or LIGHT_REQUESTS_PER_S,
-        streams=entry.streams or 0,
+        requests_per_s=0.0 if streams else entry.requests or LIGHT_REQUESTS_PER_S,
+        streams=streams,
     )
+    if entry.is_conversation:
+        return _with_turns(load, entry, job)
+    if entry.turn_tokens or entry.break_s:
+        raise FormatError("turn_tokens" if entry.turn_tokens else "break", "needs at least 2 turns")
+    return load
+
+
+def _with_turns(load: ScenarioLoad, entry: LoadEntry, job: ScenarioJob) -> ScenarioLoad:
+    """Add an entry's conversation to its load. By default that has no more turns than fit. Raises FormatError."""
+    turn_tokens, context = entry.turn_tokens or TURN_TOKENS, _context(job)
+    fitting = 1 + (context - load.longest_text) // (turn_tokens + load.answer_tokens)
+    break_s = BREAK_S if entry.break_s is None else entry.break_s
+    load = replace(load, turns=entry.turns or max(2, min(TURNS, fitting)), turn_tokens=turn_tokens, break_s=break_s)
+    if load.turns > fitting:
+        raise FormatError(
+            "turns",
+            f"{load.turns} turns grow to {load.longest_text} tokens, and the context of {job.name} is {context}, "
+            f"which holds {fitting}: take fewer or shorter ones{_or_longer(job)}",
+        )
+    return load
 
 
 def default_load(job: ScenarioJob, entry: JobEntry, site: str) -> ScenarioLoad:
@@ -91,7 +129,14 @@ def default_load(job: ScenarioJob, entry: JobEntry, site: str) -> ScenarioLoad:
 
 def describe_load(load: ScenarioLoad) -> str:
     """A load in one sentence."""
-    pace = f"streams = {load.streams}" if load.streams else f"{round(load.requests_per_s * 60, 2):g} requests a minute"
+    what = "conversations" if load.turns > 1 else "requests"
+    pace = f"streams = {load.streams}" if load.streams else f"{round(load.requests_per_s * 60, 2):g} {what} a minute"
+    if load.turns > 1:
+        return (
+            f"load of {load.job}: {pace} from {load.site}, with {load.turns} turns, a first prompt of "
+            f"{load.prompt_tokens} tokens, {load.turn_tokens} more in each turn, answers of {load.answer_tokens} "
+            f"tokens, and breaks of {load.break_s:g} s"
+        )
     return (
         f"load of {load.job}: {pace} from {load.site}, with prompts of {load.prompt_tokens} and answers of "
         f"{load.answer_tokens} tokens"
@@ -114,6 +159,10 @@ def _job_named(name: str, jobs: Sequence[ScenarioJob]) -> ScenarioJob:
 def _context(job: ScenarioJob) -> int:
     """The most tokens of a request. Without the constraint, a job lengthens its context when a request needs that."""
     return Constraints.parse(job.constraints).context or job.model.context
+
+
+def _or_longer(job: ScenarioJob) -> str:
+    return ", or raise its constraint context" if _context(job) < job.model.context else ""
 
 
 def _within(tokens: int, room: int) -> int:

@@ -8,6 +8,8 @@ may also be off by 2 s.
 
 Simulated devices compute as fast as the real ones did before the timeline began. The last rate is that of one seed with
 the speed of their calibration, in which no peer competed for the cores.
+
+For a file with conversations, a second table compares each turn with the first seed's.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from mesh.cli.frame import note
 from mesh.cli.tables import table
 from mesh.errors import MeshError
 from mesh.scenarios import read_scenario
-from simulations.rehearsal.figures import metrics
+from simulations.rehearsal.figures import first_token_s, metrics
 from simulations.rehearsal.isolation import simulate_apart
 from simulations.rehearsal.observations import Observations
 from simulations.rehearsal.real import run_real
@@ -71,17 +73,33 @@ def _real_run(file: Path, folder: Path | None) -> tuple[MeshScenario, Observatio
     return run
 
 
-def _simulated(scenario: MeshScenario, seeds: int) -> Figures:
-    runs = [_figures(scenario, simulate_apart(scenario, seed, lambda line: None, None)) for seed in range(seeds)]
-    pauses_s, rates, failed = zip(*runs, strict=True)
-    return Figures(median(pauses_s), median(rates), max(failed))
+def _simulated(scenario: MeshScenario, seeds: int) -> tuple[Figures, Observations]:
+    """The median figures of some seeds, and the first seed's run."""
+    runs = [simulate_apart(scenario, seed, lambda line: None, None) for seed in range(seeds)]
+    pauses_s, rates, failed = zip(*(_figures(scenario, run) for run in runs), strict=True)
+    return Figures(median(pauses_s), median(rates), max(failed)), runs[0]
+
+
+def _print_turns(real: Observations, simulated: Observations) -> None:
+    rows = [
+        [
+            str(one.prompt_tokens),
+            f"{one.began_s:.0f}",
+            *(str(each.cached_tokens) for each in (one, other)),
+            *(f"{first_token_s(each, run):.2f}" for each, run in ((one, real), (other, simulated))),
+        ]
+        for one, other in zip(real.requests, simulated.requests, strict=False)
+    ]
+    table(["prompt", "at s", "really cached", "simulated", "real first token s", "simulated"], rows, right=range(6))
 
 
 def _row(file: Path, folder: Path | None, seeds: int) -> list[str]:
     scenario, observations = _real_run(file, folder)
     real = _figures(scenario, observations)
-    simulated = _simulated(scenario, seeds)
-    calibrated = _simulated(with_devices(scenario, lambda device: replace(device, slowdown=1.0)), seeds=1)
+    simulated, first_run = _simulated(scenario, seeds)
+    if any(load.turns > 1 for load in scenario.loads):
+        _print_turns(observations, first_run)
+    calibrated, _ = _simulated(with_devices(scenario, lambda device: replace(device, slowdown=1.0)), seeds=1)
     figures = real.pause_s, simulated.pause_s, real.tokens_per_s, simulated.tokens_per_s, calibrated.tokens_per_s
     return [file.stem, *(f"{figure:.1f}" for figure in figures), ", ".join(misses(real, simulated))]
 

@@ -170,10 +170,14 @@ def _placed(planned: PlannedJob, entry: JobEntry, number: int, loads: Sequence[S
 
     job, plan, _ = planned
     own = [load for load in loads if load.job == job.name]
-    tokens_per_s = sum(load.requests_per_s * load.answer_tokens for load in own)
-    streamed_per_s = sum(load.streams for load in own) * plan.predicted.tokens_per_s
+    tokens_per_s = sum(load.requests_per_s * load.turns * load.answer_tokens for load in own)
+    streamed_per_s = sum(
+        load.streams / (1 / plan.predicted.tokens_per_s + load.break_s / load.answer_tokens) for load in own
+    )
     tokens_per_s += min(streamed_per_s, plan.predicted.saturated_tokens_per_s)
-    positions = sum((load.streams or 1) * (load.prompt_tokens + load.answer_tokens // 2) for load in own)
+    positions = sum(
+        (load.streams or 1) * (load.prompt_tokens_at(load.turns - 1) + load.answer_tokens // 2) for load in own
+    )
     return PlacedJob(
         id=entry.name or f"{plan.model.name} ({number})",
         plan=plan,

@@ -52,7 +52,7 @@ def check_limits(scenario: MeshScenario) -> None:
         (len(scenario.jobs), MAX_JOBS, "jobs"),
         (len(scenario.loads), MAX_LOADS, "loads"),
         (sum(load.streams for load in scenario.loads), MAX_STREAMS, "streams"),
-        (sum(load.requests_per_s for load in scenario.loads), MAX_REQUESTS_PER_S, "requests a second"),
+        (sum(load.requests_per_s * load.turns for load in scenario.loads), MAX_REQUESTS_PER_S, "requests a second"),
         (scenario.duration_s, MAX_DURATION_S, "seconds"),
         (longest_rtt_s + sum(fault.delay_s for fault in scenario.faults), MAX_RTT_S, "seconds of delay"),
     ):
@@ -147,7 +147,7 @@ def _fitted_job(
             constraints["context"] = min(Constraints.parse(constraints).context or stand_in.context, stand_in.context)
     model = stand_in or job.model
     for load in scenario.loads:
-        if load.job == job.name and (tokens := load.prompt_tokens + load.answer_tokens) > model.context:
+        if load.job == job.name and (tokens := load.longest_text) > model.context:
             raise ConfigError(
                 f"--real: {model.name} takes {model.context} tokens, and requests have {tokens}: {_ADVICE}"
             )
