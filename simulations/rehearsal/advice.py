@@ -19,8 +19,8 @@ from simulations.rehearsal.outcomes import NOTICEABLE_S, FaultOutcome
 from simulations.rehearsal.remedies import JobChange, JobPredictor, Loss, Outlook, Remedy
 from simulations.rehearsal.words import clock_time, counted, listed, span
 from topology.network.reach import possible_relays
-from topology.scenario import FaultAction, MeshScenario, Metric, TimedFault
-from topology.weights.estimate import replay_s
+from topology.scenario import COMMON_ACTIONS, FaultAction, MeshScenario, Metric, TimedFault
+from topology.weights.estimate import SUCCEED_S, replay_s
 from topology.weights.rules import is_clearly_sooner
 
 #: A sentence, or a remedy, whose `str` is some sentences.
@@ -117,7 +117,9 @@ class Adviser:
             yield f"The fault lay between these clients and the job's owner {record.before.owner}."
             yield f"Give {record.site} a second line, or devices for the whole model and a job of its own."
         elif fault is not None and not record.had_moved:
-            yield from self._against_fault(record, fault, limit_s, prompt_tokens)
+            # The simulator's rare faults, such as a wrong clock, are nothing that `topology.whatif` could predict.
+            if fault.action in COMMON_ACTIONS or fault.is_link:
+                yield from self._against_fault(record, fault, limit_s, prompt_tokens)
         elif record.others and not record.was_down:
             yield from self._against_queue(wait.job, record.others, wait.began_s)
         elif not record.was_down:
@@ -153,7 +155,10 @@ class Adviser:
             outlooks += [Outlook(change, after, 0.0)] if change and (after := predictor.plan_after(change)) else []
         else:
             if record.fetchers or record.outlasted_fault:
-                outlooks += predictor.weights_in_place(plan, loss, record.fetchers, fault.at_s)
+                # These leave the owner where it is, so a succession takes as long again as it did in the run.
+                longer_s = max(0.0, record.succession_s - SUCCEED_S) if loses_owner else 0.0
+                stocked = predictor.weights_in_place(plan, loss, record.fetchers, fault.at_s)
+                outlooks += (each._replace(pause_s=each.pause_s + longer_s) for each in stocked)
             outlooks += predictor.placements(loss, starts[-1], limit_s)
         remedies = list(_best(predictor, outlooks, record.wait.seconds, limit_s, prompt_tokens))[:MAX_REMEDIES]
         yield from self._of_priced_fetchers(record.fetchers)
@@ -182,7 +187,9 @@ class Adviser:
         return Loss(frozenset(fault.sites).union(*(other.sites for other in whole)))
 
     def _against_queue(self, name: str, others: int, at_s: float) -> Advice:
-        predictor, requests = self._predictor(name), self._requests(name)
+        predictor = self._predictor(name)
+        # Streams wait for their answers, so they never outrun a job.
+        requests = [each for each in self._requests(name) if self._scenario.loads[each.load].requests_per_s]
         plan = figures.jobs_at(self._seen, at_s)[name].plan or predictor.plan
         asked = sum(request.count for request in requests)
         answered = sum(each.count for each in requests if figures.end_s(each, self._seen) <= self._scenario.duration_s)
@@ -253,7 +260,7 @@ class Adviser:
             effect = f"Predicted: {figures.price_per_hour(snapshot, [plan]):.2f} an hour."
             yield Remedy(ENOUGH if cap >= 0 else PARTLY, change, effect, predictor.drawbacks(change, plan))
         else:
-            yield "No plan is within that price. Add cheaper devices, or take a smaller quantisation."
+            yield "No plan is within that price. Add cheaper devices, loosen the constraints, or take a smaller model."
 
     def _predictor(self, name: str) -> JobPredictor:
         if name not in self._predictors:

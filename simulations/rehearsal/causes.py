@@ -73,9 +73,16 @@ class WaitRecord:
         return self.wait.ended_s >= ends_s
 
     @property
+    def succession_s(self) -> float:
+        """How long after the fault a successor had the job; 0 if its owner stayed."""
+        successors = (job for job in self._records if job.owner != self.before.owner)
+        return 0.0 if self.fault is None else next((job.at_s - self.fault.at_s for job in successors), 0.0)
+
+    @property
     def others(self) -> int:
-        """How many other requests of the job were open at the end of the wait."""
-        return max(0, figures.open_at(self._requests, self._seen, self.wait.ended_s) - 1)
+        """How many other requests of the job were open at the start of the wait, or at its end if more."""
+        moments_s = self.wait.began_s, self.wait.ended_s
+        return max(1, *(figures.open_at(self._requests, self._seen, at_s) for at_s in moments_s)) - 1
 
     @property
     def lost_turn(self) -> ObservedRequest | None:

@@ -198,12 +198,12 @@ def _job_events(records: Sequence[ObservedJob]) -> Iterator[TimelineEvent]:
                 words = f"{job.job} resizes its KV caches from {_caches(served)} to {_caches(job.plan)}"
                 yield TimelineEvent(job.at_s, words)
             served = job.plan
-        if _doing(job) != said and not _is_passing(job, following):
+        if _doing(job) != said and not is_passing(job, following):
             said = _doing(job)
             yield TimelineEvent(job.at_s, f"{job.job} {said}")
 
 
-def _is_passing(job: ObservedJob, following: ObservedJob | None) -> bool:
+def is_passing(job: ObservedJob, following: ObservedJob | None) -> bool:
     """Whether a record held only for a moment, and would mislead.
 
     A ring is "loading" whenever its KV caches get another size, and an owner notices lost rings one by one.

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from html import escape
-from itertools import pairwise
+from itertools import pairwise, zip_longest
 from typing import Final
 
 import networkx as nx
@@ -16,7 +16,7 @@ import networkx as nx
 from mesh.protocol.job_states import JobState
 from simulations.rehearsal import figures
 from simulations.rehearsal.observations import ObservedRequest
-from simulations.rehearsal.outcomes import FaultOutcome
+from simulations.rehearsal.outcomes import FaultOutcome, is_passing
 from simulations.rehearsal.report import BROKEN_RULES, DrillReport, advised_once, impact_lines, violation_line
 from simulations.rehearsal.sweep_report import HEAD, SweepReport, SweepRow, cells
 from simulations.rehearsal.words import clock_time, counted, figure, listed, serving, span
@@ -32,7 +32,7 @@ td { padding: .15rem 1rem .15rem 0; vertical-align: top } td:first-child { white
 .good { color: var(--good) } .bad { color: var(--bad) } figcaption { opacity: .75 }
 figure { margin: 0; overflow-x: auto } svg { width: 100%; min-width: 40rem; font-size: 13px }
 text { fill: currentColor; paint-order: stroke; stroke: Canvas; stroke-width: 4px } line { stroke: var(--line) }
-rect { fill: currentColor } .fault { fill: var(--bad); opacity: .15 }
+rect { fill: currentColor; shape-rendering: crispEdges } .fault { fill: var(--bad); opacity: .15 }
 .dot { fill: var(--ink) } .failed { fill: var(--bad) }
 .site { fill: Canvas; stroke: #888; stroke-width: 3 } .used { fill: var(--ink) } .hit { stroke: var(--bad) }
 .skipped { opacity: .06 } .ring { stroke: var(--ink); stroke-width: 3 }
@@ -61,8 +61,8 @@ def sweep_page(sweep: SweepReport) -> str:
     head = "".join(f"<th>{title}" for title in HEAD)
     rows = "".join(_sweep_row(row, number, longest_s) for number, row in enumerate(sweep.rows))
     drills = "".join(
-        f'<details{"" if number else " open"}><summary>Lose {escape(str(row.loss))}</summary><div id="row{number}">'
-        f"{_list(filter(None, cells(row)[-1:]))}{_run(row.report)}"
+        f"<details{'' if number else ' open'}><summary>{escape(_title(row))}</summary>"
+        f'<div id="row{number}">{_run(row.report)}'
         f"{_list(line for line in row.report.assumptions if line not in sweep.assumptions)}</div></details>"
         for number, row in enumerate(sweep.rows)
     )
@@ -72,6 +72,11 @@ def sweep_page(sweep: SweepReport) -> str:
     )
     body = f"{_heading(sweep)}{table}{legend}<h2>Each loss</h2>{drills}<h2>Assumed</h2>{_list(sweep.assumptions)}"
     return _document(sweep.title, body)
+
+
+def _title(row: SweepRow) -> str:
+    lost, *_, notes = cells(row)
+    return f"Lose {lost}: {notes}" if notes else f"Lose {lost}"
 
 
 def _sweep_row(row: SweepRow, number: int, longest_s: float) -> str:
@@ -182,7 +187,8 @@ class _Timeline:
 
     def _states(self, top: int) -> Iterator[str]:
         yield _text(0, top + 13, "serves at", "start")
-        records = [job for job in self._seen.jobs if job.job == self._job]
+        history = figures.history(self._seen.jobs, self._job)
+        records = [job for job, following in zip_longest(history, history[1:]) if not is_passing(job, following)]
         ends_s = [*(job.at_s for job in records[1:]), self._seen.ended_s]
         shown, free_x = "", 0.0
         for job, ended_s in zip(records, ends_s, strict=True):

@@ -193,11 +193,17 @@ class JobPredictor:
             found.append(f"it has {counted(1 + len(plan.replicas), 'ring')} instead of {1 + len(self.plan.replicas)}")
         if stranding := self._stranding(change, plan):
             found.append(f"it can no longer fail over if it loses {' or '.join(stranding)}")
-        elif excluded := change.constraints.get("exclude_sites"):
+        elif excluded := change.constraints.get("exclude_sites") or self._too_dear(change):
             found.append(f"it cannot fall back on {listed(excluded)}")
         if "owner" in change.keys:
             found.append(f"the loss of {change.keys['owner']} becomes the loss of its owner")
         return tuple(found)
+
+    def _too_dear(self, change: JobChange) -> list[str]:
+        """The sites of which even the cheapest device exceeds a change's price cap."""
+        cap = change.constraints.get("max_price_per_hour", math.inf)
+        sites = (site for site in self._room.sites if site.devices)
+        return [s.name for s in sites if s.price_per_hour + min(each.price_per_hour for each in s.devices) > cap]
 
     def _stranding(self, change: JobChange, plan: Plan) -> list[str]:
         """The sites of `plan` whose loss the job survives without the change, but not with it."""

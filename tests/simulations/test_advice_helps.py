@@ -11,16 +11,26 @@ from tests.support.simulations.failures import drilled, followed, generated_fail
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "three-regions.toml"
 
 
-@pytest.mark.parametrize("seed", range(40), ids="seed{:02}".format)
-@pytest.mark.in_ci("seed00")
-def test_each_remedy_helps_and_one_that_is_called_enough_meets_the_limit(seed):
-    document = generated_failure(seed)
+def follow_each_remedy(document):
+    """Each has to help, and one that is called enough has to meet the limit. Returns how many there were."""
     before = drilled(document)
     (verdict,) = before.verdicts
-    for remedy in [] if verdict.passed else remedies(before, verdict):
+    found = [] if verdict.passed else remedies(before, verdict)
+    for remedy in found:
         (after,) = drilled(followed(document, remedy.change)).verdicts
         has_helped = abs(after.value - verdict.limit) < 0.9 * abs(verdict.value - verdict.limit)
         assert after.passed or (has_helped and remedy.label != ENOUGH), f"{before}\n\n{remedy}\n{after}"
+    return len(found)
+
+
+def test_the_remedies_of_a_generated_failure_help():
+    assert follow_each_remedy(generated_failure(0)) > 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 60))
+def test_the_remedies_of_many_generated_failures_help(seed):
+    follow_each_remedy(generated_failure(seed))
 
 
 @pytest.mark.long

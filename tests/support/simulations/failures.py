@@ -75,6 +75,10 @@ def generated_failure(seed):
             ({"slow": shard.site, "delay": "600 ms"}, {"first_token_p50": "400 ms"}),
             ({"slow": shard.site, "slowdown": 8}, {"tokens_per_s": 30}),
             ({"lose": shard.site}, {"cost_per_hour": 0}),
+            (None, {"first_token_p95": "1 s"}),
         ]
     )
+    if fault is None:  # more load than one ring can take
+        load = {"from": document["load"][0]["from"], "streams": 24, "prompt_tokens": 900, "answer_tokens": 20}
+        return document | {"duration": "10 s", "load": [load], "expect": expect}
     return document | {"faults": [{"at": "20 s", **fault}], "expect": expect}
