@@ -121,8 +121,8 @@ def test_an_ambiguous_rate_of_a_link_or_a_fault_is_said_too():
 @pytest.mark.parametrize(
     ("keys", "said"),
     [
-        ({"devices": "Mac Studio M3 Ultra"}, "is the M3 Ultra with 512 GiB, unless you add 96GB or 256GB"),
-        ({"devices": "nvidia-tesla-a100"}, "is the A100 SXM with 80 GiB, unless you add 40GB"),
+        ({"devices": "Mac Studio M3 Ultra"}, "is the M3 Ultra with 512 GiB, unless you add 96 GiB or 256 GiB"),
+        ({"devices": "nvidia-tesla-a100"}, "is the A100 SXM with 80 GiB, unless you add 40 GiB"),
         ({"devices": "H100"}, "is the H100 SXM"),
         ({"location": "London, Ontario"}, "is london, at latitude 51.5"),
         ({"devices": "M3 Ultra 96 GB"}, ""),

@@ -93,7 +93,7 @@ def device_guess(text: str, *, has_memory: bool = False) -> str:
     other_gb = sorted({gb for variant in _by_key()[key] for gb in variant.gb} - {*sheet.gb})
     form = f" {sheet.form}" if sheet.form and key == _key(sheet.name) else ""
     if other_gb and stated_gb is None and not has_memory:
-        others = " or ".join(f"{gb}GB" for gb in other_gb)
+        others = " or ".join(format_bytes(gb * 2**30) for gb in other_gb)
         return f"{text!r} is the {sheet.name}{form} with {format_bytes(sheet.gb[0] * 2**30)}, unless you add {others}"
     return f"{text!r} is the {sheet.name}{form}" if form else ""
 
