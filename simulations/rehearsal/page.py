@@ -63,7 +63,8 @@ def sweep_page(sweep: SweepReport) -> str:
     drills = "".join(
         f"<details{'' if number else ' open'}><summary>{escape(_title(row))}</summary>"
         f'<div id="row{number}">{_run(row.report)}'
-        f"{_list(line for line in row.report.assumptions if line not in sweep.assumptions)}</div></details>"
+        f"{_list(f'Assumed: {line}' for line in row.report.assumptions if line not in sweep.assumptions)}"
+        "</div></details>"
         for number, row in enumerate(sweep.rows)
     )
     table = f'<div class="wide"><table class="sweep"><tr>{head}{rows}</table></div>'

@@ -157,4 +157,5 @@ def test_two_replicas_do_not_cover_the_loss_of_the_examples_owner():
     given["jobs"][0] |= {"owner": "fra", "constraints": given["jobs"][0]["constraints"] | {"replicas": 2}}
     worst, *others = simulations.run_sweep(simulations.build_scenario(given)).rows
     assert (worst.loss.target, worst.loss.roles, worst.passed) == ("fra", ("owner",), False)
-    assert 100 < worst.pause_s < 150 and all(row.passed for row in others)
+    # Seeds give 89 to 140 s, by which site succeeds, and by which of its workers first finds its memory taken.
+    assert 85 < worst.pause_s < 145 and all(row.passed for row in others)
