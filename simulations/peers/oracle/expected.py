@@ -20,6 +20,7 @@ class Finding(NamedTuple):
     check: str
     what: str
     has_replicas: bool = False
+    has_other_jobs: bool = False
     has_stated_context: bool = False
     waits_for_memory: bool = False
     has_lost_owner: bool = False
@@ -59,6 +60,9 @@ EXPECTED: Final = (
     ),
     KnownFault(
         "a recovery dials a relay that is gone", (WAIT, RELOAD, PROMISE), lambda finding: finding.has_lost_relay
+    ),
+    KnownFault(
+        "the fallback plans of two jobs count on the same memory", (PROMISE,), lambda finding: finding.has_other_jobs
     ),
     KnownFault(
         "a recovery lets clients wait for a faster ring, while a slower one could answer",

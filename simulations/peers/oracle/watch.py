@@ -80,6 +80,8 @@ class _WatchedJob:
     down_since_s: float = math.inf
     #: By the index of the client that waits.
     deadlines: dict[int, _Deadline] = field(default_factory=dict)
+    #: The waits that have been found too long, each as its client's index and its beginning.
+    overdue: set[tuple[int, float]] = field(default_factory=set)
 
 
 class Oracle:
@@ -111,11 +113,11 @@ class Oracle:
         owned = [each.job for site in mesh.sites.values() for each in site.registry or () if _serves(each)]
         for job in owned:
             self._remember(job)
+        yield from self._reloads()
         for watched in self._jobs.values():
             if watched.rings and (watched.job.id in self.names or any(job is watched.job for job in owned)):
                 yield from self._long_waits(watched, owned)
                 yield from self._broken_promise(watched)
-        yield from self._reloads()
 
     def _remember(self, job: OwnedJob) -> None:
         now_s, sites = self._mesh.clock.now_s, self._mesh.sites
@@ -128,10 +130,10 @@ class Oracle:
         watched.down_since_s = math.inf if ready else min(watched.down_since_s, now_s)
         watched.rings |= ready
         watched.has_replicas |= bool(job.replicas)
-        if job.is_ready and all(sites[site].stays for site in job.successors.sites):
-            watched.keepers = {**{site: sites[site].starts for site in job.successors.sites}, job.owner: None}
+        watched.keepers.setdefault(job.owner, sites[job.owner].starts)
         if job.is_ready and not self._faults_since(now_s - CALM_S):
             watched.steady_s, watched.steady_owner = now_s, job.owner
+            watched.keepers = {**{site: sites[site].starts for site in job.successors.sites}, job.owner: None}
             # A promise is about the loss, and not about a queue that was there before it.
             keeps_up = all(now_s - client.waits_since_s < PROMISE_S / 2 for client in self._clients_of(watched))
             watched.survival = job.survival if keeps_up else None
@@ -158,6 +160,10 @@ class Oracle:
             return
         promised_bytes = sum((Counter(other.held_bytes) for other in owned if other.id != job.id), Counter[str]())
         state = TrueState(self._mesh, job.id, self._injector.active, promised_bytes)
+        # The product may have ended healthy workers before this look. They could have stayed.
+        for ended_s, shard in self._ended:
+            if shard.job == job.id and ended_s >= changed_s:
+                state.loaded.setdefault(shard.device, []).append(shard.assignment)
         rings = list(watched.rings.values())
         ways = WaysBack(
             state,
@@ -171,7 +177,8 @@ class Oracle:
             way = ways.quickest(demand) if self._is_known(watched, state, demand) else NO_WAY
             deadline = _earlier(watched.deadlines.get(number), way, state, since_s=since_s, now_s=now_s)
             watched.deadlines[number] = deadline
-            if now_s > deadline.due_s:
+            if now_s > deadline.due_s and (number, since_s) not in watched.overdue:
+                watched.overdue.add((number, since_s))
                 waited = f"{name} has waited {now_s - since_s:.0f} s for {watched.name}"
                 better = f"{deadline.way.words} would have taken {deadline.way.seconds:.1f} s"
                 is_faster = job.plan is not None and ways.is_faster(job.plan.stages, deadline.way, demand)
@@ -279,6 +286,7 @@ class Oracle:
             has_stated_context=any(
                 job.name == watched.name and "context" in job.constraints for job in self._scenario.jobs
             ),
+            has_other_jobs=len(self._scenario.jobs) > 1,
             waits_for_memory=bool(watched.job.waiting),
             has_lost_owner=watched.steady_owner in hit or watched.steady_owner != watched.job.owner,
             has_lost_device=any(fault.device and fault.action is FaultAction.LOSE for fault in faults),

@@ -169,7 +169,8 @@ class WaysBack:
         else:
             room_bytes = _SURE_SHARE_WITH_BUFFERS * self._state.free_bytes[device] - form.stage_bytes
             room_bytes -= 0 if start else form.embedding_bytes
-            layer_bytes, head_bytes = form.layer_bytes + context * model.kv_bytes_per_token(1), form.head_bytes
+            cache_bytes = context * model.kv_bytes_per_token(1) // model.element_bytes * form.cached_bytes
+            layer_bytes, head_bytes = form.layer_bytes + cache_bytes, form.head_bytes
         disk, end = self._world.disks[_site(device)], start
         while end < model.layers and disk.has_layers([self._file_layers[end]]):
             if (end + 1 - start) * layer_bytes + head_bytes * (end + 1 == model.layers) > room_bytes:
