@@ -21,6 +21,7 @@ from simulations.peers.virtual.process import chance_of
 from simulations.seeds.faults import FIRST_S, draw, draw_join, seconds
 from topology.cost.computing import PREFILL_TOKENS
 from topology.plan import Plan
+from topology.scenario import MeshScenario
 
 _Entry = dict[str, Any]
 
@@ -29,7 +30,7 @@ PLAIN, REPLICAS, SHARDS, RELAYED, LONG_CONTEXT = THEMES = ("plain", "replicas", 
 #: Sites of one seed lie in a few of these, so that some share a region.
 _LOCATIONS: Final = ("eu-central-1", "eu-west-1", "eu-west-3", "us-east-1", "us-west-2", "ap-southeast-1")
 #: The devices of a site in a cloud with their hourly price, and those of a home or an office.
-_RENTED: Final = (("H100", 3.0), ("2 x H100", 6.0), ("2 x A100 80GB", 4.0), ("4 x L4", 3.2), ("4 x L40S", 7.0))
+_RENTED: Final = (("H100", 3.0), ("4 x H100", 12.0), ("2 x A100 80GB", 4.0), ("4 x L4", 3.2), ("4 x L40S", 7.0))
 _OWNED: Final = (("RTX 4090",), ("2 x RTX 4090",), ("2 x RTX 3090",), ("RTX 5090", "RX 7900 XTX"), ("M3 Ultra 96GB",))
 _LINES: Final = (("300 Mbit/s", "40 Mbit/s"), ("1 Gbit/s", "200 Mbit/s"), ("1 Gbit/s", "1 Gbit/s"))
 _MODELS: Final = ("llama-3-8b:Q4_K_M", "qwen3-32b:Q4_K_M", "llama-3.3-70b:Q4_K_M", "gpt-oss-120b", "llama-3-8b")
@@ -105,10 +106,24 @@ def _fitting(chance: random.Random, theme: str, names: Sequence[str]) -> tuple[_
             plans = [planned.plan for planned in plan_jobs(scenario.snapshot, scenario.jobs)]
         except PlanError:
             continue
+        if theme == SHARDS and not _has_other_shards(scenario, plans[0]):
+            continue
         if theme == RELAYED:
             document["links"] = [{"from": names[0], "to": names[1], "reachable": False}]
         return document, plans
     raise ConfigError(f"no job of the theme {theme!r} fits {len(names)} drawn sites")
+
+
+def _has_other_shards(scenario: MeshScenario, plan: Plan) -> bool:
+    """Whether the first job's shards fit one site, also without the site of their `plan`.
+
+    A job keeps its number of shards after a loss, and no load gets through shards that are continents apart.
+    """
+    try:
+        (other,) = plan_jobs(scenario.snapshot.without(plan.sites), [replace(scenario.jobs[0], owner="")])
+    except PlanError:
+        return False
+    return len(plan.sites) == len(other.plan.sites) == 1
 
 
 def _site(chance: random.Random, name: str, locations: Sequence[str]) -> _Entry:
@@ -136,7 +151,7 @@ def _job(chance: random.Random, name: str, theme: str, names: Sequence[str]) -> 
     constraints = {
         PLAIN: chance.choice(_CONSTRAINTS),
         REPLICAS: {"replicas": 2},
-        SHARDS: {"shards": chance.choice((2, 2, 4)), "stages": 1},
+        SHARDS: {"shards": 2, "stages": 1},
         RELAYED: {},
         LONG_CONTEXT: {"context": 65536},
     }[theme]

@@ -19,6 +19,9 @@ class Finding(NamedTuple):
 
     check: str
     what: str
+    has_outage: bool = False
+    #: Whether the job's ring computes, though not for the client that waits.
+    has_busy_ring: bool = False
     has_replicas: bool = False
     has_other_jobs: bool = False
     has_stated_context: bool = False
@@ -51,7 +54,7 @@ EXPECTED: Final = (
     KnownFault(
         "after the loss of one device, a job drops the workers of its other devices",
         (WAIT, RELOAD),
-        lambda finding: finding.has_lost_device,
+        lambda finding: finding.has_lost_device and finding.has_idle_workers and not finding.has_busy_ring,
     ),
     KnownFault(
         "a job waits for room for its stated context, although shorter requests would fit",
@@ -72,7 +75,12 @@ EXPECTED: Final = (
     KnownFault(
         "a job gives up its workers at a site that only seemed lost",
         (WAIT, RELOAD),
-        lambda finding: finding.had_gray_fault and finding.has_idle_workers,
+        lambda finding: finding.had_gray_fault and finding.has_idle_workers and not finding.has_busy_ring,
+    ),
+    KnownFault(
+        "a ring is slow to work off the requests that have queued up in an outage",
+        (WAIT,),
+        lambda finding: finding.has_outage and finding.has_busy_ring,
     ),
 )
 

@@ -1,7 +1,7 @@
 """Compares each job of a run with what its hardware could have done, once a second.
 
 1. No client waits longer than 1.5 times the quickest way back, plus 15 s. The time starts anew with each fault, and
-   when other jobs take memory. Nothing is judged during a *gray* fault, in which a site may or may not be usable,
+   when other jobs take memory or load. Nothing is judged during a *gray* fault, in which a site may or may not be usable,
    nor after a poison prompt has broken a ring, which the job may rightly blame on a device.
 2. No healthy worker is ended only to load the same layers again.
 3. After the loss of one site, the pause that the status promised is off by at most a factor of two, or by 10 s.
@@ -39,6 +39,8 @@ RELOAD_WITHIN_S, RELOAD_S = 30.0, 5.0
 CALM_S: Final = 8.0
 #: A shorter wait is not worth a search for ways.
 _NOTICED_S: Final = 2.0
+#: A job is not steady while a client has waited for longer than this.
+_QUEUE_S: Final = 5.0
 #: The faults that leave no doubt about what works. All others are gray.
 _CLEAN: Final = frozenset(map(FaultAction, ("lose", "kill", "stop", "drain", "cut", "wipe", "join", "kill_worker")))
 
@@ -72,12 +74,14 @@ class _WatchedJob:
     rings: dict[str, Ring] = field(default_factory=dict)
     #: The sites that have the job's record, with their start counts; None for the owner, which has it on disk.
     keepers: dict[str, int | None] = field(default_factory=dict)
-    #: When it last served with no fault going on, its owner then, and what its status promised.
+    #: When it was last *steady*: ready, without a queue or a fault. Its owner then, and what its status promised.
     steady_s: float = -math.inf
     steady_owner: str = ""
     survival: Survival | None = None
     has_replicas: bool = False
     down_since_s: float = math.inf
+    #: When another job last read weights from a disk, which all jobs of a site share.
+    disk_shared_s: float = -math.inf
     #: By the index of the client that waits.
     deadlines: dict[int, _Deadline] = field(default_factory=dict)
     #: The waits that have been found too long, each as its client's index and its beginning.
@@ -131,12 +135,10 @@ class Oracle:
         watched.rings |= ready
         watched.has_replicas |= bool(job.replicas)
         watched.keepers.setdefault(job.owner, sites[job.owner].starts)
-        if job.is_ready and not self._faults_since(now_s - CALM_S):
-            watched.steady_s, watched.steady_owner = now_s, job.owner
+        has_queue = any(now_s - client.waits_since_s > _QUEUE_S for client in self._clients_of(watched))
+        if job.is_ready and not has_queue and not self._faults_since(now_s - CALM_S):
+            watched.steady_s, watched.steady_owner, watched.survival = now_s, job.owner, job.survival
             watched.keepers = {**{site: sites[site].starts for site in job.successors.sites}, job.owner: None}
-            # A promise is about the loss, and not about a queue that was there before it.
-            keeps_up = all(now_s - client.waits_since_s < PROMISE_S / 2 for client in self._clients_of(watched))
-            watched.survival = job.survival if keeps_up else None
 
     def _faults_since(self, since_s: float) -> list[InjectedFault]:
         return [each for each in self._injector.history if each.ended_s >= since_s]
@@ -150,7 +152,10 @@ class Oracle:
         job, now_s = watched.job, self._mesh.clock.now_s
         if self._broken_s > watched.steady_s - CALM_S:
             return
-        changed_s = max([self._unsure_until_s(), *(each.began_s for each in self._injector.history)])
+        if any(worker.reading_s and job.id not in worker.job for worker in self._mesh.floor.workers):
+            watched.disk_shared_s = now_s
+        begun_s = (each.began_s for each in self._injector.history)
+        changed_s = max([self._unsure_until_s(), watched.disk_shared_s, *begun_s])
         waits = {
             number: (name, max(since_s, changed_s), demand)
             for number, (name, since_s, demand) in enumerate(self._waits(watched))
@@ -186,7 +191,13 @@ class Oracle:
                 yield finding._replace(
                     loads_a_faster_ring=is_faster and not job.is_ready and not job.waiting,
                     has_idle_workers=deadline.way.loaded > 0,
+                    has_busy_ring=job.is_ready and self._is_computing(job),
                 )
+
+    def _is_computing(self, job: OwnedJob) -> bool:
+        until_s, now_s = self._mesh.floor.computing_until_s or {}, self._mesh.clock.now_s
+        shards = job.plan.shards if job.plan else ()
+        return any(until_s.get(shard.key, -math.inf) > now_s - _NOTICED_S for shard in shards)
 
     def _waits(self, watched: _WatchedJob) -> Iterator[tuple[str, float, Demand]]:
         """Yield each client of a job, since when it waits, and for what."""
@@ -264,6 +275,8 @@ class Oracle:
         fault, promised_s = loss.fault, math.inf if survival.pause_s is None else survival.pause_s
         if fault.action not in (FaultAction.LOSE, FaultAction.KILL) or fault.device or len(fault.sites) != 1:
             return
+        if loss.began_s > watched.steady_s + _NOTICED_S:  # a promise is not about a queue from before the loss
+            return
         said = f'the status of {watched.name} said "{survival.line}", but after the loss of {fault.target}'
         for client in clients:
             since_s = max(client.waits_since_s, loss.began_s)
@@ -286,6 +299,7 @@ class Oracle:
             has_stated_context=any(
                 job.name == watched.name and "context" in job.constraints for job in self._scenario.jobs
             ),
+            has_outage=bool(faults),
             has_other_jobs=len(self._scenario.jobs) > 1,
             waits_for_memory=bool(watched.job.waiting),
             has_lost_owner=watched.steady_owner in hit or watched.steady_owner != watched.job.owner,
@@ -311,7 +325,10 @@ def _may_move(job: OwnedJob) -> bool:
 def _earlier(known: _Deadline | None, way: WayBack, state: TrueState, *, since_s: float, now_s: float) -> _Deadline:
     """A wait's deadline after another look. A `known` one holds while all memory that it counted on is still there."""
     is_new = known is None or known.since_s != since_s
-    due_s = (since_s if is_new else now_s) + WAY_BACK_FACTOR * way.seconds + WAY_BACK_S
+    # A way that is there at the first look was there when the wait began.
+    due_s = (
+        (since_s if is_new and now_s < since_s + 2 * _NOTICED_S else now_s) + WAY_BACK_FACTOR * way.seconds + WAY_BACK_S
+    )
     if known is None or is_new or any(state.free_bytes.get(key, 0) < size for key, size in known.free_bytes.items()):
         return _Deadline(due_s, since_s, way, state.free_bytes)
     return known if known.due_s <= due_s else _Deadline(due_s, since_s, way, state.free_bytes)
