@@ -55,7 +55,7 @@ def drillable(scenario: MeshScenario | str | os.PathLike[str]) -> MeshScenario:
     """The scenario, or that of a file. Raises ConfigError if a drill cannot run it."""
     if not isinstance(scenario, MeshScenario):
         scenario = read_scenario(Path(scenario))
-    if not scenario.jobs:
+    if not (scenario.jobs or scenario.simulator):
         raise ConfigError('a drill needs a job: add [[jobs]] with a model, such as model = "llama-3-70b"')
     return scenario
 

@@ -1,8 +1,8 @@
 """Compares each job of a run with what its hardware could have done, once a second.
 
 1. No client waits longer than 1.5 times the quickest way back, plus 15 s. The time starts anew with each fault, and
-   when other jobs take memory or load. Nothing is judged during a *gray* fault, in which a site may or may not be usable,
-   nor after a poison prompt has broken a ring, which the job may rightly blame on a device.
+   when other jobs take memory or load. Nothing is judged during a *gray* fault, in which a site may or may not be
+   usable, nor after a poison prompt has broken a ring, which the job may rightly blame on a device.
 2. No healthy worker is ended only to load the same layers again.
 3. After the loss of one site, the pause that the status promised is off by at most a factor of two, or by 10 s.
 
