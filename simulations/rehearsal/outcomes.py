@@ -92,7 +92,7 @@ class FaultOutcome:
     @property
     def pause_s(self) -> float:
         """The longest pause of any job."""
-        return max(job.pause_s for job in self.jobs)
+        return max((job.pause_s for job in self.jobs), default=0.0)
 
 
 def timeline(seen: Observations) -> list[TimelineEvent]:

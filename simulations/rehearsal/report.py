@@ -232,6 +232,8 @@ def report_of(scenario: MeshScenario, seen: Observations, *, seed: int = 0, simu
         verdicts.append(ExpectationVerdict(metric, limit, value, passed, advice))
     failed = filter(figures.has_failed, seen.requests)
     assumptions = [*scenario.assumptions, *(SIMULATED_ASSUMPTIONS if simulated else ())]
+    if scenario.simulator:
+        assumptions.append("the simulator's own users send further requests, which the figures leave out")
     if skipped_s := sum(until_s - from_s for from_s, until_s in seen.skipped):
         assumptions.append(f"{span(skipped_s)} of quiet time, which were skipped, went like the time before them")
     return DrillReport(

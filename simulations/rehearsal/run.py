@@ -46,16 +46,16 @@ def run_drill(
         report = simulations.run_drill("three-regions.toml")
         assert report.passed, str(report)
     """
-    scenario = shifted(drillable(scenario), seed)
+    scenario = shifted(drillable(scenario, may_be_toy=True), seed)
     seen = simulate_apart(scenario, seed, progress or (lambda line: None), None if record is None else Path(record))
     return report_of(scenario, seen, seed=seed)
 
 
-def drillable(scenario: MeshScenario | str | os.PathLike[str]) -> MeshScenario:
-    """The scenario, or that of a file. Raises ConfigError if a drill cannot run it."""
+def drillable(scenario: MeshScenario | str | os.PathLike[str], *, may_be_toy: bool = False) -> MeshScenario:
+    """The scenario, or that of a file. Raises ConfigError if it has no job, as only a seed's toy may."""
     if not isinstance(scenario, MeshScenario):
         scenario = read_scenario(Path(scenario))
-    if not (scenario.jobs or scenario.simulator):
+    if not (scenario.jobs or (may_be_toy and scenario.simulator)):
         raise ConfigError('a drill needs a job: add [[jobs]] with a model, such as model = "llama-3-70b"')
     return scenario
 

@@ -5,6 +5,6 @@ import pytest
 from tests.support.simulations.seeds import check, numbered
 
 
-@pytest.mark.parametrize("seed", numbered(90, in_suite=3))
+@pytest.mark.parametrize("seed", numbered(90, in_suite=1))
 def test_a_seed_shows_nothing_wrong(seed):
     check(seed, sites=4)

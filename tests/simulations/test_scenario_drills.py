@@ -15,9 +15,9 @@ from mesh.errors import ConfigError, PlanError
 from mesh.rpc.channel import IDLE_S
 from simulations.peers.virtual.process import deterministic
 from simulations.rehearsal.dictionaries import DrillReportDict
-from simulations.rehearsal.report import report_of
-from simulations.rehearsal.virtual import Simulation, simulate
+from simulations.rehearsal.virtual import Simulation
 from simulations.rehearsal.words import placement
+from tests.support.simulations.failures import drilled
 from topology import partition
 from topology.whatif import PlacedJob, aftermath, beside
 
@@ -49,11 +49,6 @@ def document(*faults, constraints=None, devices=("RTX 4090",), **more):
         "faults": [{"at": "3 s", **fault} for fault in faults],
         **more,
     }
-
-
-def drilled(given):
-    scenario = simulations.build_scenario(given)
-    return report_of(scenario, simulate(scenario))
 
 
 def served_at(report):

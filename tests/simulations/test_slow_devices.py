@@ -16,7 +16,7 @@ def slow(site, slowdown, at_s=FAULT_S, for_s=None):
 def placements(*faults, **layout):
     """When each placement began to serve, and its devices' sites as a word."""
     seen = simulate(planned(like_sites(*faults, **layout)))
-    assert not any(request.error for request in seen.requests)
+    assert not any(request.error for request in seen.requests) and not seen.violations
     ready = (job for job in seen.jobs if job.state == "ready")
     groups = groupby(ready, lambda job: "".join(shard.site for shard in job.plan.shards))
     return tuple(zip(*((next(jobs).at_s, sites) for sites, jobs in groups), strict=True))

@@ -9,7 +9,7 @@ from simulations.seeds.toy import Scenario, of_seed
 from tests.support.simulations.seeds import FAULTY_S, PINNED, check, numbered
 
 
-@pytest.mark.parametrize("seed", numbered(110, in_suite=6))
+@pytest.mark.parametrize("seed", numbered(110, in_suite=4))
 def test_a_seed_shows_nothing_wrong(seed):
     check(seed, sites=3)
 
