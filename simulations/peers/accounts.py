@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import trio
@@ -17,12 +17,19 @@ class SiteAccount(SimulatedUser):
     """A user who submits nothing, and asks the models of `submitters` at its own site, without a token."""
 
     def __init__(
-        self, identities: Identities, site: str, chance: random.Random, submitters: Sequence[SimulatedUser]
+        self,
+        identities: Identities,
+        site: str,
+        chance: random.Random,
+        submitters: Sequence[SimulatedUser],
+        owns: Callable[[str], bool],
     ) -> None:
+        """`owns(job)` says whether the site owns the job with this id now."""
         super().__init__(identities, f"local@{site}", site, chance, tokens=4, is_account=True)
         #: The jobs of token holders that answered. Only a site that has owned one may use it.
         self.private_jobs: list[str] = []
         self._submitters = submitters
+        self._owns = owns
         self._due_s = 0.0
         self._woken = trio.Event()
         #: By job: when the last request began that was answered, or rightly refused.
@@ -48,6 +55,7 @@ class SiteAccount(SimulatedUser):
         began_s = self._network.clock.now_s
         job = await client.job(submitter.wanted)
         self.model, self.repeats = submitter.model, submitter.repeats
+        was_owner = self._owns(job.id)  # an ownership may be over before the checks have seen it
         try:
             await self._ask(job)
         except NotAllowed:
@@ -55,6 +63,6 @@ class SiteAccount(SimulatedUser):
                 raise
             self.answers.pop()
         else:
-            if not submitter.is_account:
+            if not (submitter.is_account or was_owner):
                 self.private_jobs.append(job.id)
         self._settled_s[job.id] = began_s

@@ -129,6 +129,10 @@ class SimulatedSite:
         """Whether the site's peer is running, and has not been asked to leave the mesh."""
         return self.runs and not self._leave.is_set()
 
+    def owns(self, job: str) -> bool:
+        """Whether the site's peer owns the job with this id."""
+        return self.registry is not None and job in self.registry
+
     def start(self, *, rate: float = 1.0) -> None:
         """Start the peer."""
         self.starts += 1

@@ -33,7 +33,8 @@ def add_users(run: CheckedRun, seed: int, job_ids: Mapping[str, str]) -> None:
         user.long_prompts = settings.long_prompts
         user.submits_again = run.has(*_FORGETFUL)
     run.users += submitters
-    run.accounts += (SiteAccount(identities, site, chance_of(seed, "account", site), submitters) for site in run.sites)
+    for name, site in run.sites.items():
+        run.accounts.append(SiteAccount(identities, name, chance_of(seed, "account", name), submitters, site.owns))
     for number in range(settings.visitors):
         name, chance = f"visitor{number}", chance_of(seed, "visitor", number)
         run.users.append(RemoteUser(identities, name, names[-1 - number % len(names)], chance, tokens=5))

@@ -36,6 +36,8 @@ _LINES: Final = (("300 Mbit/s", "40 Mbit/s"), ("1 Gbit/s", "200 Mbit/s"), ("1 Gb
 _MODELS: Final = ("llama-3-8b:Q4_K_M", "qwen3-32b:Q4_K_M", "llama-3.3-70b:Q4_K_M", "gpt-oss-120b", "llama-3-8b")
 #: This one fits no single card of a home, and two of them only with a short context.
 _LARGE_MODEL: Final = "llama-3.3-70b:Q4_K_M"
+#: Each of two shards of this one nearly fills an H100.
+_LARGEST_MODEL: Final = "llama-3-70b"
 _CONSTRAINTS: Final[Sequence[_Entry]] = (
     {},
     {},
@@ -98,9 +100,12 @@ def _fitting(chance: random.Random, theme: str, names: Sequence[str]) -> tuple[_
         document["jobs"] = [_job(chance, "chat", theme, names)]
         if chance.random() < TWO_JOBS:
             document["jobs"].append(_job(chance, "code", PLAIN, names))
-        # The planner of files uses no relay, so it plans before the link is taken away.
-        if theme == RELAYED:
-            _make_two_homes(chance, document)
+        if theme == RELAYED:  # the job needs both sites
+            _keep_only(document, [chance.choice(("RTX 4090", "RTX 5090")) for _ in range(2)])
+        if theme == SHARDS and document["jobs"][0]["model"] == _LARGEST_MODEL:
+            _keep_only(document, ["4 x H100", "2 x A100 80GB"])
+        if theme == LONG_CONTEXT and chance.random() < 1 / 2:  # the second site fits only a short context
+            _keep_only(document, ["H100", "2 x RTX 4090"])
         scenario = build_scenario(document)
         try:
             plans = [planned.plan for planned in plan_jobs(scenario.snapshot, scenario.jobs)]
@@ -108,7 +113,7 @@ def _fitting(chance: random.Random, theme: str, names: Sequence[str]) -> tuple[_
             continue
         if theme == SHARDS and not _has_other_shards(scenario, plans[0]):
             continue
-        if theme == RELAYED:
+        if theme == RELAYED:  # only now, because the planner of files uses no relay
             document["links"] = [{"from": names[0], "to": names[1], "reachable": False}]
         return document, plans
     raise ConfigError(f"no job of the theme {theme!r} fits {len(names)} drawn sites")
@@ -139,10 +144,10 @@ def _site(chance: random.Random, name: str, locations: Sequence[str]) -> _Entry:
     return site
 
 
-def _make_two_homes(chance: random.Random, document: _Entry) -> None:
-    """Leave only the first two sites a device each, so that the first job needs both, and a relay between them."""
+def _keep_only(document: _Entry, devices: Sequence[str]) -> None:
+    """Give the first sites these devices, one entry each, and the other sites none."""
     for number, site in enumerate(document["sites"]):
-        site["devices"] = [chance.choice(("RTX 4090", "RTX 5090"))] if number < 2 else []
+        site["devices"] = list(devices[number : number + 1])
         site.pop("price_per_hour", None)
 
 
@@ -158,7 +163,7 @@ def _job(chance: random.Random, name: str, theme: str, names: Sequence[str]) -> 
     if theme in (RELAYED, LONG_CONTEXT):
         job["model"] = _LARGE_MODEL
     if theme == SHARDS:
-        job["strategy"] = "tensor_parallelism"
+        job |= {"strategy": "tensor_parallelism", "model": chance.choice((job["model"], _LARGEST_MODEL))}
     holders = chance.choice(([], [job["owner"]], list(names), list(names)))
     return job | ({"constraints": constraints} if constraints else {}) | ({"weights_at": holders} if holders else {})
 

@@ -15,30 +15,31 @@ PROMISE: Final = "promised_pauses_hold"
 
 
 class Finding(NamedTuple):
-    """A failed check of the oracle, and what had happened to its job since that last served undisturbed."""
+    """A failed check of the oracle, with its circumstances. Faults count since the job was last steady."""
 
     check: str
     what: str
-    has_outage: bool = False
-    #: Whether the job's ring computes, though not for the client that waits.
-    has_busy_ring: bool = False
     has_replicas: bool = False
-    has_other_jobs: bool = False
     has_stated_context: bool = False
-    waits_for_memory: bool = False
+    has_other_jobs: bool = False
+    is_relayed: bool = False
+    had_fault: bool = False
+    #: Whether a fault has made a healthy site seem lost.
+    had_gray_fault: bool = False
     has_lost_owner: bool = False
     has_lost_device: bool = False
     has_lost_relay: bool = False
-    #: Whether a fault has made a healthy site seem lost.
-    had_gray_fault: bool = False
-    #: Whether workers that had their weights were left unused, or ended.
-    has_idle_workers: bool = False
-    #: Whether the job is loading a ring that will decode faster than the quickest way would.
+    waits_for_memory: bool = False
+    #: Whether workers that had their weights were ended, or are left unused.
+    wastes_workers: bool = False
+    #: Whether the job's ring computes, though no token reaches the client that waits.
+    has_busy_ring: bool = False
+    #: Whether the job loads a ring that will decode faster than the quickest way would.
     loads_a_faster_ring: bool = False
 
 
 class KnownFault(NamedTuple):
-    """A fault of the product in `words`, the checks that it fails, and when it does."""
+    """A fault of the product in `words`, the checks that it fails, and whether it `explains` such a finding."""
 
     words: str
     checks: Collection[str]
@@ -52,9 +53,9 @@ EXPECTED: Final = (
         lambda finding: finding.has_replicas and finding.has_lost_owner,
     ),
     KnownFault(
-        "after the loss of one device, a job drops the workers of its other devices",
+        "a job that loses one device drops the workers of its other devices",
         (WAIT, RELOAD),
-        lambda finding: finding.has_lost_device and finding.has_idle_workers and not finding.has_busy_ring,
+        lambda finding: finding.has_lost_device and finding.wastes_workers,
     ),
     KnownFault(
         "a job waits for room for its stated context, although shorter requests would fit",
@@ -62,25 +63,29 @@ EXPECTED: Final = (
         lambda finding: finding.has_stated_context and finding.waits_for_memory,
     ),
     KnownFault(
-        "a recovery dials a relay that is gone", (WAIT, RELOAD, PROMISE), lambda finding: finding.has_lost_relay
+        "recoveries and promises overlook that a relay may be gone",
+        (WAIT, RELOAD, PROMISE),
+        lambda finding: finding.has_lost_relay or (finding.is_relayed and finding.check == RELOAD),
     ),
     KnownFault(
-        "the fallback plans of two jobs count on the same memory", (PROMISE,), lambda finding: finding.has_other_jobs
-    ),
-    KnownFault(
-        "a recovery lets clients wait for a faster ring, while a slower one could answer",
-        (WAIT,),
-        lambda finding: finding.loads_a_faster_ring and not finding.has_idle_workers,
+        "a job's promise overlooks the other jobs that the same loss displaces",
+        (PROMISE,),
+        lambda finding: finding.has_other_jobs,
     ),
     KnownFault(
         "a job gives up its workers at a site that only seemed lost",
         (WAIT, RELOAD),
-        lambda finding: finding.had_gray_fault and finding.has_idle_workers and not finding.has_busy_ring,
+        lambda finding: finding.had_gray_fault and finding.wastes_workers,
+    ),
+    KnownFault(
+        "a recovery lets clients wait for a faster ring, while a slower one could answer",
+        (WAIT,),
+        lambda finding: finding.loads_a_faster_ring and not finding.wastes_workers,
     ),
     KnownFault(
         "a ring is slow to work off the requests that have queued up in an outage",
         (WAIT,),
-        lambda finding: finding.has_outage and finding.has_busy_ring,
+        lambda finding: finding.had_fault and finding.has_busy_ring,
     ),
 )
 

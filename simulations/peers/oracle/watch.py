@@ -187,11 +187,12 @@ class Oracle:
                 waited = f"{name} has waited {now_s - since_s:.0f} s for {watched.name}"
                 better = f"{deadline.way.words} would have taken {deadline.way.seconds:.1f} s"
                 is_faster = job.plan is not None and ways.is_faster(job.plan.stages, deadline.way, demand)
+                is_busy = job.is_ready and self._is_computing(job)
                 finding = self._finding(WAIT, f"{waited}, where {better}", watched)
                 yield finding._replace(
                     loads_a_faster_ring=is_faster and not job.is_ready and not job.waiting,
-                    has_idle_workers=deadline.way.loaded > 0,
-                    has_busy_ring=job.is_ready and self._is_computing(job),
+                    wastes_workers=deadline.way.loaded > 0 and not is_busy,
+                    has_busy_ring=is_busy,
                 )
 
     def _is_computing(self, job: OwnedJob) -> bool:
@@ -291,21 +292,24 @@ class Oracle:
     def _finding(self, check: str, what: str, watched: _WatchedJob) -> Finding:
         faults = [each.fault for each in self._faults_since(watched.steady_s)]
         hit = {site for fault in faults if not fault.device for site in fault.sites}
+        network = self._mesh.network
+        relays = {self._mesh.identities.hub} if network.routers else network.relays
         return Finding(
             check,
             what,
-            has_idle_workers=check == RELOAD,
+            wastes_workers=check == RELOAD,
             has_replicas=watched.has_replicas,
             has_stated_context=any(
                 job.name == watched.name and "context" in job.constraints for job in self._scenario.jobs
             ),
-            has_outage=bool(faults),
+            had_fault=bool(faults),
             has_other_jobs=len(self._scenario.jobs) > 1,
             waits_for_memory=bool(watched.job.waiting),
             has_lost_owner=watched.steady_owner in hit or watched.steady_owner != watched.job.owner,
             has_lost_device=any(fault.device and fault.action is FaultAction.LOSE for fault in faults),
             had_gray_fault=any(fault.action not in _CLEAN or fault.action is FaultAction.CUT for fault in faults),
-            has_lost_relay=not hit.isdisjoint(self._mesh.network.relays),
+            is_relayed=bool(network.relays),
+            has_lost_relay=not hit.isdisjoint(relays),
         )
 
 
