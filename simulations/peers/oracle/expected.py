@@ -29,7 +29,7 @@ class Finding(NamedTuple):
     has_lost_owner: bool = False
     has_lost_device: bool = False
     has_lost_relay: bool = False
-    waits_for_memory: bool = False
+    has_waited_for_memory: bool = False
     #: Whether workers that had their weights were ended, or are left unused.
     wastes_workers: bool = False
     #: Whether the job's ring computes, though no token reaches the client that waits.
@@ -60,7 +60,7 @@ EXPECTED: Final = (
     KnownFault(
         "a job waits for room for its stated context, although shorter requests would fit",
         (WAIT,),
-        lambda finding: finding.has_stated_context and finding.waits_for_memory,
+        lambda finding: finding.has_stated_context and finding.has_waited_for_memory,
     ),
     KnownFault(
         "recoveries and promises overlook that a relay may be gone",

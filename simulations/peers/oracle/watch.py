@@ -80,6 +80,8 @@ class _WatchedJob:
     survival: Survival | None = None
     has_replicas: bool = False
     down_since_s: float = math.inf
+    #: When it last said that no plan fits.
+    lacked_s: float = -math.inf
     #: When another job last read weights from a disk, which all jobs of a site share.
     disk_shared_s: float = -math.inf
     #: By the index of the client that waits.
@@ -132,6 +134,7 @@ class Oracle:
         watched.job = job
         ready = {ring.id: ring.plan.stages for ring in job.rings if ring.is_ready and ring.plan is not None}
         watched.down_since_s = math.inf if ready else min(watched.down_since_s, now_s)
+        watched.lacked_s = now_s if job.waiting else watched.lacked_s
         watched.rings |= ready
         watched.has_replicas |= bool(job.replicas)
         watched.keepers.setdefault(job.owner, sites[job.owner].starts)
@@ -290,7 +293,8 @@ class Oracle:
             yield self._finding(PROMISE, f"{said}, it answered within {now_s - loss.began_s:.0f} s", watched)
 
     def _finding(self, check: str, what: str, watched: _WatchedJob) -> Finding:
-        faults = [each.fault for each in self._faults_since(watched.steady_s)]
+        since_s = min(watched.steady_s, self._mesh.clock.now_s - (RELOAD_WITHIN_S + CALM_S) * (check == RELOAD))
+        faults = [each.fault for each in self._faults_since(since_s)]
         hit = {site for fault in faults if not fault.device for site in fault.sites}
         network = self._mesh.network
         relays = {self._mesh.identities.hub} if network.routers else network.relays
@@ -304,7 +308,7 @@ class Oracle:
             ),
             had_fault=bool(faults),
             has_other_jobs=len(self._scenario.jobs) > 1,
-            waits_for_memory=bool(watched.job.waiting),
+            has_waited_for_memory=watched.lacked_s > watched.steady_s,
             has_lost_owner=watched.steady_owner in hit or watched.steady_owner != watched.job.owner,
             has_lost_device=any(fault.device and fault.action is FaultAction.LOSE for fault in faults),
             had_gray_fault=any(fault.action not in _CLEAN or fault.action is FaultAction.CUT for fault in faults),

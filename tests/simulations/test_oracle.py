@@ -1,0 +1,83 @@
+"""The oracle finds what an operator would: a job that its hardware could have served sooner, and a false promise."""
+
+from contextlib import closing
+
+import pytest
+
+import simulations
+from mesh.protocol.survival import SiteLoss, Survival
+from simulations.peers.oracle.expected import EXPECTED, PROMISE, RELOAD, WAIT
+from simulations.peers.oracle.true_state import TrueState
+from simulations.peers.oracle.ways_back import Demand, WaysBack
+from simulations.peers.virtual.process import deterministic
+from simulations.rehearsal.virtual import Simulation, simulate
+from simulations.seeds.meshes import draw_mesh
+from simulations.seeds.run import play
+
+#: By the first words of a known fault: the check that finds it, and the seed that did so last.
+REDISCOVERED = {
+    "replicas are lost": (RELOAD, 41),
+    "a job that loses one device": (RELOAD, 122),
+    "a job waits for room": (WAIT, 274),
+    "recoveries and promises overlook that a relay": (WAIT, 127),
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("words", REDISCOVERED)
+def test_seeds_rediscover_a_known_fault(words):
+    (known,) = (each.words for each in EXPECTED if each.words.startswith(words))
+    check, last = REDISCOVERED[words]
+
+    def finds(seed):
+        return (check, known) in {
+            (each.check, each.known_as) for each in play(draw_mesh(seed, 4, 150.0)).seen.violations
+        }
+
+    assert any(map(finds, (last, *range(400))))
+
+
+def two_sites(*faults):
+    """The model's 21 GB begin on the two shards of "a", which has a third card. "b" has the file too."""
+    sites = {"a": ["3 x RTX 4090"], "b": ["L4"], "home": []}
+    job = {"model": "qwen3-32b:Q4_K_M", "owner": "home", "weights_at": ["a", "b"]}
+    return simulations.build_scenario(
+        {
+            "duration": "6 s",
+            "sites": [{"name": name, "location": "eu-central-1", "devices": own} for name, own in sites.items()],
+            "jobs": [{**job, "strategy": "tensor_parallelism", "constraints": {"shards": 2, "context": 512}}],
+            "load": [{"requests": "12/min", "prompt_tokens": 10, "answer_tokens": 2}],
+            "faults": [{"at": "3 s", **fault} for fault in faults],
+        }
+    )
+
+
+@pytest.mark.parametrize(
+    ("fault", "words", "seconds"),
+    [
+        ({"lose": "b"}, "the loaded ring on a/gpu0, a/gpu1", 0),
+        ({"lose": "a/gpu1"}, "the workers that can stay on a/gpu0, a/gpu2", 10.4),
+        ({"lose": "a"}, "a load from disk on b/gpu0", 20.9),
+        ({"cut": "home"}, "no way", float("inf")),
+    ],
+    ids=str,
+)
+def test_the_quickest_way_follows_from_what_truly_works(fault, words, seconds):
+    scenario = two_sites(fault)
+    with deterministic(0), closing(Simulation(scenario)) as run:
+        run.prepare()
+        (job,) = (each.job for each in run.sites["home"].registry)
+        run.injector.begin(scenario.faults[0])
+        state = TrueState(run, job.id, run.injector.active, {})
+        ways = WaysBack(state, scenario.snapshot, job.plan.model, [job.plan.stages], may_move=True, may_reshape=True)
+        way = ways.quickest(Demand("home"))
+    assert (way.words, way.seconds) == (words, pytest.approx(seconds, rel=0.02))
+
+
+@pytest.mark.parametrize(("promised_s", "told"), [(1.0, "has waited 12 s"), (20.0, None), (200.0, "answered within")])
+def test_a_promise_that_is_off_either_way_is_found(promised_s, told, monkeypatch):
+    honest = Survival.of
+    monkeypatch.setattr(Survival, "of", lambda losses, *spares: honest([SiteLoss("a", promised_s)], *spares))
+    seen = simulate(two_sites({"lose": "a"}))
+    found = [violation.what for violation in seen.violations if violation.check == PROMISE]
+    assert [told in what for what in found] == ([True] if told else [])
