@@ -19,7 +19,7 @@ REDISCOVERED = {
     "replicas are lost": (RELOAD, 41),
     "a job that loses one device": (RELOAD, 122),
     "a job waits for room": (WAIT, 274),
-    "recoveries and promises overlook that a relay": (WAIT, 127),
+    "a ring that needs another relay": (WAIT, 127),
 }
 
 

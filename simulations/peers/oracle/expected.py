@@ -28,6 +28,7 @@ class Finding(NamedTuple):
     had_gray_fault: bool = False
     has_lost_owner: bool = False
     has_lost_device: bool = False
+    has_lost_link: bool = False
     has_lost_relay: bool = False
     has_waited_for_memory: bool = False
     #: Whether workers that had their weights were ended, or are left unused.
@@ -63,9 +64,12 @@ EXPECTED: Final = (
         lambda finding: finding.has_stated_context and finding.has_waited_for_memory,
     ),
     KnownFault(
-        "recoveries and promises overlook that a relay may be gone",
+        "a ring that needs another relay is slow to find it, and no promise counts that",
         (WAIT, RELOAD, PROMISE),
-        lambda finding: finding.has_lost_relay or (finding.is_relayed and finding.check == RELOAD),
+        lambda finding: (
+            finding.has_lost_relay
+            or (finding.is_relayed if finding.check == RELOAD else finding.has_lost_link and finding.wastes_workers)
+        ),
     ),
     KnownFault(
         "a job's promise overlooks the other jobs that the same loss displaces",

@@ -313,6 +313,7 @@ class Oracle:
             has_lost_device=any(fault.device and fault.action is FaultAction.LOSE for fault in faults),
             had_gray_fault=any(fault.action not in _CLEAN or fault.action is FaultAction.CUT for fault in faults),
             is_relayed=bool(network.relays),
+            has_lost_link=any(fault.is_link and fault.action in _CLEAN for fault in faults),
             has_lost_relay=not hit.isdisjoint(relays),
         )
 
