@@ -28,7 +28,8 @@ from simulations.peers.checks import ALWAYS, AT_THE_END, HEALED, WITH_SLEEPERS, 
 from simulations.peers.identities import OPERATOR
 from simulations.peers.injector import VirtualInjector
 from simulations.peers.oracle.expected import known_as
-from simulations.peers.oracle.watch import CALM_S, Oracle
+from simulations.peers.oracle.history import CALM_S, RunHistory
+from simulations.peers.oracle.watch import findings
 from simulations.peers.peer import SimulatedSite
 from simulations.peers.power import PowerSwitches
 from simulations.peers.records.recording import recording
@@ -126,7 +127,7 @@ class Simulation(SimulatedMesh, CheckedRun):
         self.users, self.accounts, self.clients = [], [], []
         self.healed_s = math.inf
         self.injector = VirtualInjector(self, self.users)
-        self._oracle = Oracle(self, scenario, self.injector, self.clients)
+        self._history = RunHistory(self, scenario, self.injector, self.clients)
         self._observer = VirtualObserver(self)
         if not scenario.jobs:
             self.world.observers = ()
@@ -205,7 +206,7 @@ class Simulation(SimulatedMesh, CheckedRun):
         self.planner.first_plan = job.plan and replace(smallest(job.plan), model=plain(job.model), displaces=())
         constraints = {key: value for key, value in job.constraints.items() if key not in _OF_FILES or value == "off"}
         submitted = await client.submit(job.model.name, job.strategy, constraints, share=False)
-        self._oracle.names[submitted.id] = job.name
+        self._history.names[submitted.id] = job.name
         await submitted.wait(LOADING_S)
         self.planner.first_plan = None
         self._job_ids[job.name] = submitted.id
@@ -345,7 +346,7 @@ class Simulation(SimulatedMesh, CheckedRun):
         if self.scenario.jobs:
             self._observer.look()
         self._check(ALWAYS)
-        for finding in self._oracle.findings():
+        for finding in findings(self._history):
             self._report(finding.check, finding.what, known_as(finding) if self.scenario.jobs else "")
         self._progress(self._how_far())
 

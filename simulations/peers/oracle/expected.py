@@ -23,7 +23,6 @@ class Finding(NamedTuple):
     has_stated_context: bool = False
     has_other_jobs: bool = False
     is_relayed: bool = False
-    had_fault: bool = False
     #: Whether a fault has made a healthy site seem lost.
     had_gray_fault: bool = False
     has_lost_owner: bool = False
@@ -87,9 +86,9 @@ EXPECTED: Final = (
         lambda finding: finding.loads_a_faster_ring and not finding.wastes_workers,
     ),
     KnownFault(
-        "a ring is slow to work off the requests that have queued up in an outage",
+        "a ring with a queue of prompts is slow to give any of them a first token",
         (WAIT,),
-        lambda finding: finding.had_fault and finding.has_busy_ring,
+        lambda finding: finding.has_busy_ring,
     ),
 )
 

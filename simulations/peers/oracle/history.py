@@ -1,0 +1,189 @@
+"""What the oracle remembers of a run: its jobs as they served, their healthy workers, and the faults."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from mesh.daemon.owner.coordinator import Coordinator
+from mesh.daemon.owner.job import OwnedJob
+from mesh.protocol.assignment import Assignment
+from mesh.protocol.survival import Survival
+from simulations.peers.client_log import ClientLog
+from simulations.peers.injector import InjectedFault, VirtualInjector
+from simulations.peers.oracle.expected import RELOAD, Finding
+from simulations.peers.oracle.true_state import assignments
+from simulations.peers.oracle.ways_back import Ring, WayBack
+from simulations.peers.simulated_mesh import SimulatedMesh
+from simulations.peers.workers.process import SimulatedWorker
+from topology.model import ModelSpec
+from topology.scenario import FaultAction, MeshScenario
+
+#: A load counts as the reason for a worker's end if it begins within this time.
+RELOAD_WITHIN_S: Final = 30.0
+#: Sites reach each other again this long after a fault: connections retransmit after up to five seconds.
+CALM_S: Final = 8.0
+#: A shorter wait is not worth a search for ways.
+NOTICED_S: Final = 2.0
+#: A job is not steady while a client has waited for longer than this.
+_QUEUE_S: Final = 5.0
+#: The faults that leave no doubt about what works. All others are gray.
+CLEAN: Final = frozenset(map(FaultAction, ("lose", "kill", "stop", "drain", "cut", "wipe", "join", "kill_worker")))
+
+
+class Deadline(NamedTuple):
+    """By when a wait has to end, the way that says so, and the memory that there was for it."""
+
+    due_s: float
+    since_s: float
+    way: WayBack
+    free_bytes: dict[str, int]
+
+
+class LoadedShard(NamedTuple):
+    """A loaded shard, with the start count of its site's peer."""
+
+    job: str
+    device: str
+    assignment: Assignment
+    starts: int
+
+
+@dataclass
+class WatchedJob:
+    """What the oracle remembers of a job from the times when it served."""
+
+    job: OwnedJob
+    name: str
+    model: ModelSpec
+    #: By id, each ring as it last served.
+    rings: dict[str, Ring] = field(default_factory=dict)
+    #: The sites that have the job's record, with their start counts; None for the owner, which has it on disk.
+    keepers: dict[str, int | None] = field(default_factory=dict)
+    #: When it was last *steady*: ready, without a queue or a fault. Its owner then, and what its status promised.
+    steady_s: float = -math.inf
+    steady_owner: str = ""
+    survival: Survival | None = None
+    has_replicas: bool = False
+    down_since_s: float = math.inf
+    #: When it last said that no plan fits.
+    lacked_s: float = -math.inf
+    #: When another job last read weights from a disk, which all jobs of a site share.
+    disk_shared_s: float = -math.inf
+    #: By the index of the client that waits.
+    deadlines: dict[int, Deadline] = field(default_factory=dict)
+    #: The waits that have been found too long, each as its client's index and its beginning.
+    overdue: set[tuple[int, float]] = field(default_factory=set)
+
+
+class RunHistory:
+    """The history of a `mesh` that runs a `scenario`. `clients` are those of its loads, and may still be added to."""
+
+    def __init__(
+        self, mesh: SimulatedMesh, scenario: MeshScenario, injector: VirtualInjector, clients: Sequence[ClientLog]
+    ) -> None:
+        self.mesh = mesh
+        self.scenario = scenario
+        self.injector = injector
+        #: By id, what reports call the scenario's jobs.
+        self.names: dict[str, str] = {}
+        self.jobs: dict[str, WatchedJob] = {}
+        #: The jobs that sites acted for at the last look. After a partition, two may have one id.
+        self.owned: list[OwnedJob] = []
+        #: The new workers that are loading, and the healthy ones that were ended a short while ago, with the time.
+        self.loading: dict[SimulatedWorker, LoadedShard] = {}
+        self.ended: list[tuple[float, LoadedShard]] = []
+        #: When a poison prompt last broke a ring.
+        self.broken_s = -math.inf
+        self._breaks = 0
+        self._clients = clients
+        self._loaded: dict[SimulatedWorker, LoadedShard] = {}
+
+    def look(self) -> None:
+        """Record the present state."""
+        mesh = self.mesh
+        if (breaks := mesh.floor.breaks.total()) > self._breaks:
+            self._breaks, self.broken_s = breaks, mesh.clock.now_s
+        self.owned = [each.job for site in mesh.sites.values() for each in site.registry or () if _serves(each)]
+        for job in self.owned:
+            self._note_job(job)
+        self._note_workers()
+
+    def _note_job(self, job: OwnedJob) -> None:
+        now_s, sites = self.mesh.clock.now_s, self.mesh.sites
+        if job.id not in self.jobs and job.plan is not None:
+            self.jobs[job.id] = WatchedJob(job, self.names.get(job.id, f"job {job.id}"), job.plan.model)
+        if (watched := self.jobs.get(job.id)) is None:
+            return
+        watched.job = job
+        ready = {ring.id: ring.plan.stages for ring in job.rings if ring.is_ready and ring.plan is not None}
+        watched.down_since_s = math.inf if ready else min(watched.down_since_s, now_s)
+        watched.lacked_s = now_s if job.waiting else watched.lacked_s
+        watched.rings |= ready
+        watched.has_replicas |= bool(job.replicas)
+        watched.keepers.setdefault(job.owner, sites[job.owner].starts)
+        has_queue = any(now_s - client.waits_since_s > _QUEUE_S for client in self.clients_of(watched))
+        if job.is_ready and not has_queue and not self.faults_since(now_s - CALM_S):
+            watched.steady_s, watched.steady_owner, watched.survival = now_s, job.owner, job.survival
+            watched.keepers = {**{site: sites[site].starts for site in job.successors.sites}, job.owner: None}
+
+    def _note_workers(self) -> None:
+        mesh, now_s = self.mesh, self.mesh.clock.now_s
+        before, self._loaded, self.loading = self._loaded, {}, {}
+        for worker, assignment in assignments(mesh.floor):
+            for job in (job for job in self.names if job in worker.job and job in self.jobs):
+                workers = self.loading if worker.reading_s and worker not in before else self._loaded
+                workers[worker] = LoadedShard(job, worker.device, assignment, mesh.sites[worker.site].starts)
+        self.ended = [(at_s, shard) for at_s, shard in self.ended if now_s - at_s <= RELOAD_WITHIN_S]
+        gone = (shard for worker, shard in before.items() if worker not in self._loaded)
+        self.ended += ((now_s, shard) for shard in gone if self._was_healthy(shard))
+
+    def _was_healthy(self, shard: LoadedShard) -> bool:
+        """Whether no fault and no poison prompt can have ended a worker that is gone since the last look."""
+        name, _, device = shard.device.partition("/")
+        site, since_s = self.mesh.sites[name], self.mesh.clock.now_s - CALM_S
+        faults = (each.fault for each in self.faults_since(since_s))
+        is_hit = any(name in fault.sites and fault.device in ("", device) for fault in faults)
+        return site.stays and site.starts == shard.starts and not is_hit and self.broken_s < since_s
+
+    def faults_since(self, since_s: float) -> list[InjectedFault]:
+        """The faults that have gone on at or after a time."""
+        return [each for each in self.injector.history if each.ended_s >= since_s]
+
+    def clients_of(self, watched: WatchedJob) -> list[ClientLog]:
+        """The clients of a job's loads."""
+        return [client for client in self._clients if client.job == watched.job.id]
+
+    def finding(self, check: str, what: str, watched: WatchedJob) -> Finding:
+        """A finding about a job, with the circumstances that hold for any check."""
+        since_s = min(watched.steady_s, self.mesh.clock.now_s - (RELOAD_WITHIN_S + CALM_S) * (check == RELOAD))
+        faults = [each.fault for each in self.faults_since(since_s)]
+        hit = {site for fault in faults if not fault.device for site in fault.sites}
+        network = self.mesh.network
+        relays = {self.mesh.identities.hub} if network.routers else network.relays
+        return Finding(
+            check,
+            what,
+            wastes_workers=check == RELOAD,
+            has_replicas=watched.has_replicas,
+            has_stated_context=any(
+                job.name == watched.name and "context" in job.constraints for job in self.scenario.jobs
+            ),
+            has_other_jobs=len(self.scenario.jobs) > 1,
+            has_waited_for_memory=watched.lacked_s > watched.steady_s,
+            has_lost_owner=watched.steady_owner in hit or watched.steady_owner != watched.job.owner,
+            has_lost_device=any(fault.device and fault.action is FaultAction.LOSE for fault in faults),
+            had_gray_fault=any(fault.action not in CLEAN or fault.action is FaultAction.CUT for fault in faults),
+            is_relayed=bool(network.relays),
+            has_lost_link=any(fault.is_link and fault.action in CLEAN for fault in faults),
+            has_lost_relay=not hit.isdisjoint(relays),
+        )
+
+
+def _serves(workload: object) -> bool:
+    """Whether an entry of a registry is a served model that its site acts for."""
+    if not isinstance(workload, Coordinator):
+        return False
+    return not (workload.job.ended or workload.job.ownership.dormant or workload.job.ownership.yielded)
