@@ -111,7 +111,7 @@ def _run_many(source: ScenarioSource, seeds: range, processes: int | None, *, as
         _tell(result, as_json=as_json)
     if not as_json:
         an_hour = 3600 * len(seeds) / (time.monotonic() - began_s)
-        print(f"{len(seeds)} seeds, {failed} of them with something wrong; {an_hour:.0f} an hour")
+        print(f"{len(seeds)} seeds, {failed} of them with something wrong; {an_hour:.0f} seeds an hour")
     return 1 if failed else 0
 
 

@@ -89,6 +89,10 @@ def read_settings(table: Mapping[str, Any]) -> SimulatorSettings:
     try:
         settings = msgspec.convert({key: table[key] for key in table if key != "model"}, SimulatorSettings)
         Constraints.parse(settings.constraints)
+        # msgspec skips the unknown keys of a dataclass, which its constructor refuses.
+        WeightsSetup(**table.get("weights") or {})
+        for machine in table.get("sleepers", {}).values():
+            SleepingMachine(**machine)
         model = replace(MODEL, **{**table.get("model", {}), "name": MODEL.name})
     except (msgspec.ValidationError, ConstraintError, TypeError) as error:
         raise ConfigError(str(error)) from None

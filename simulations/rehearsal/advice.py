@@ -75,10 +75,23 @@ class Adviser:
         request = next(filter(figures.has_failed, self._seen.requests))
         fate = f"was told: {request.error}" if request.error else "never ended"
         yield f"The first request that failed began at {clock_time(request.began_s)}, and {fate}."
+        yield from self._against_short_context(request)
         wait = self._wait_of(request, figures.end_s(request, self._seen))
         record = WaitRecord(self._scenario, self._seen, wait)
         if record.fault is not None or record.others:
             yield from self._against_wait(wait, min(IDLE_S, wait.seconds / 2))
+
+    def _against_short_context(self, request: ObservedRequest) -> Advice:
+        """Advise on a request that failed after its job had given up the context for it."""
+        predictor, tokens = self._predictor(request.job), self._scenario.loads[request.load].longest_text
+        plan = figures.jobs_at(self._seen, figures.end_s(request, self._seen))[request.job].plan
+        if plan is None or not plan.context < tokens <= predictor.plan.context:
+            return
+        yield f"The context of {request.job} had shrunk from {predictor.plan.context} to {plan.context} tokens."
+        change = JobChange(request.job, {"context": predictor.plan.context})
+        if (after := predictor.plan_after(change)) is not None:
+            drawbacks = (*predictor.drawbacks(change, after), "it waits if only a shorter context fits")
+            yield Remedy(UNSURE, change, "Only a drill tells if that is enough.", drawbacks)
 
     def _against_first_tokens(self, percent: int, limit_s: float) -> Advice:
         seen = self._seen

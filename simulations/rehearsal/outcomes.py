@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Final
@@ -19,7 +19,7 @@ from simulations.rehearsal.figures import TokenPause
 from simulations.rehearsal.observations import OWNERLESS, Observations, ObservedJob, ObservedTransfer
 from simulations.rehearsal.words import counted, described, listed, serving
 from topology.plan import Plan
-from topology.scenario import MeshScenario, TimedFault
+from topology.scenario import FaultAction, MeshScenario, TimedFault
 from topology.units import format_bytes
 
 #: A shorter pause may be the gap between any two tokens.
@@ -110,7 +110,10 @@ def outcomes(scenario: MeshScenario, seen: Observations) -> Iterator[FaultOutcom
         own = [*window.member_events(), *(event for event in events if window.has(event.at_s))]
         if window.fault_ends_s < seen.ended_s:
             own.insert(0, TimelineEvent(window.fault_ends_s, "the fault ends"))
-        plans = (job.plan for job in figures.jobs_at(seen, fault.at_s).values() if job.plan)
+        jobs = figures.jobs_at(seen, fault.at_s).values()
+        if jobs and _hits_idle_sites(scenario, fault, jobs):
+            own.insert(0, TimelineEvent(fault.at_s, f"no job and no client uses {listed(fault.sites)}"))
+        plans = (job.plan for job in jobs if job.plan)
         price = figures.price_per_hour(scenario.snapshot, plans)
         hours = (window.fault_ends_s - fault.at_s) / 3600
         cost = figures.cost(scenario.snapshot, seen, fault.at_s, window.fault_ends_s)
@@ -126,6 +129,12 @@ def outcomes(scenario: MeshScenario, seen: Observations) -> Iterator[FaultOutcom
             price_per_hour_before=price,
             price_per_hour_during=cost / hours if hours > 0 else price,
         )
+
+
+def _hits_idle_sites(scenario: MeshScenario, fault: TimedFault, jobs: Iterable[ObservedJob]) -> bool:
+    """Whether a fault hits only sites without a job's workers, owner, relay or clients, and so tests no failover."""
+    used = {load.site for load in scenario.loads}.union(*(job.sites for job in jobs))
+    return bool(fault.sites) and fault.action != FaultAction.JOIN and used.isdisjoint(fault.sites)
 
 
 class FaultWindow:

@@ -175,7 +175,9 @@ class JobPredictor:
             disks = f"the files take disk space at {listed(set(holders) - set(self.job.weights_at))}"
             if holders != sorted(self.job.weights_at):
                 change = JobChange(self.job.name, keys={"weights_at": holders})
-                yield Outlook(change, self.plan, stocked.stall_s, (disks,))
+                yield Outlook(
+                    change, self.plan, stocked.stall_s, (disks, "the job may begin at another of these sites")
+                )
 
     def drawbacks(self, change: JobChange, plan: Plan) -> tuple[str, ...]:
         """What the job gives up if a change gives it this plan."""

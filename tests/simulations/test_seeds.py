@@ -103,6 +103,7 @@ def test_an_arrow_between_two_sites_is_said_to_hit_both_directions():
         ({"faults": [{"at": "1 s", "lose": "a", "strength": 1}]}, "goes with the key action"),
         ({"simulator": {"sed": 1}}, "simulator: sed: no such key"),
         ({"simulator": {"tokens": "many"}}, "simulator: Expected `int`"),
+        ({"simulator": {"weights": {"file_at": ["a"]}}}, "file_at"),
         ({"simulator": {"users": 1}}, "users is for a scenario without jobs"),
         ({"simulator": {"routers": {"c": "home"}}}, "no site is named c"),
         ({"simulator": {"routers": {"a": "home"}}}, "behind no router"),

@@ -56,6 +56,22 @@ def made_up(given, records, *requests):
     return report_of(scenario, Observations(answers, [first, *records(first)], ended_s=20))
 
 
+def test_a_fault_at_a_site_that_nothing_uses_is_said_to_be_that():
+    for lost, is_idle in ("office", True), ("west", False):
+        report = made_up(with_office(document({"lose": lost})), lambda first: [])
+        assert (f"no job and no client uses {lost}" in str(report)) == is_idle
+
+
+def test_a_request_that_failed_for_a_shrunken_context_is_explained_by_it():
+    given = document(replicas=1, expect={"failed_requests": 0})
+    del given["jobs"][0]["constraints"]["context"]
+    report = made_up(given, lambda first: [first._replace(at_s=1.0, plan=replace(first.plan, context=16))])
+    seen, context = report.observations, report.observations.jobs[0].plan.context
+    seen.requests.append(ObservedRequest("chat", 5.0, [], 6.0, "the prompt is too long"))
+    advice = advice_of(report_of(report.scenario, seen))
+    assert f"had shrunk from {context} to 16 tokens" in advice and f"Try: set context = {context}" in advice
+
+
 def test_clients_beyond_a_cut_have_their_own_pause_and_no_queue_is_blamed():
     cut = {"cut": "east - west", "for": "15 s"}
     report = drilled(document(cut, clients=("east", "west"), expect={"longest_pause": "2 s"}))

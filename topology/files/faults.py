@@ -124,7 +124,7 @@ def _spelt_out(entry: FaultEntry, action: FaultAction, names: SiteNames) -> Time
         raise FormatError("sites", "is missing")
     if action is not FaultAction.SLOW and (entry.network_keys or entry.slowdown):
         raise FormatError([*entry.network_keys, "slowdown"][0], f"goes with slow, not with {action}")
-    target = (" - " if is_link else ", ").join(sites) or "all"
+    target = (" -> " if action is FaultAction.ONE_WAY else " - " if is_link else ", ").join(sites) or "all"
     return replace(_timed(entry, action, target), sites=sites, is_link=is_link, strength=entry.strength)
 
 

@@ -29,7 +29,7 @@ class Finding(NamedTuple):
     has_lost_device: bool = False
     has_lost_link: bool = False
     has_lost_relay: bool = False
-    has_waited_for_memory: bool = False
+    has_lacked_a_plan: bool = False
     #: Whether workers that had their weights were ended, or are left unused.
     wastes_workers: bool = False
     #: Whether the job's ring computes, though no token reaches the client that waits.
@@ -53,14 +53,14 @@ EXPECTED: Final = (
         lambda finding: finding.has_replicas and finding.has_lost_owner,
     ),
     KnownFault(
-        "a job that loses one device drops the workers of its other devices",
+        "a job that loses one device goes on trying it, and drops its healthy workers",
         (WAIT, RELOAD),
-        lambda finding: finding.has_lost_device and finding.wastes_workers,
+        lambda finding: finding.has_lost_device and (finding.wastes_workers or finding.has_lacked_a_plan),
     ),
     KnownFault(
         "a job waits for room for its stated context, although shorter requests would fit",
         (WAIT,),
-        lambda finding: finding.has_stated_context and finding.has_waited_for_memory,
+        lambda finding: finding.has_stated_context and finding.has_lacked_a_plan,
     ),
     KnownFault(
         "a ring that needs another relay is slow to find it, and no promise counts that",
