@@ -38,7 +38,8 @@ class HashDraftBackend(HashBackend):
             first += part.num_tokens
             for at in range(len(text) - part.num_logits, len(text)):
                 offsets = np.arange(len(_LOGITS)) - _PLACES[(hashes[at] >> 40) % len(_PLACES)]
-                choices = (next_token(text, hashes[at], at + 1) - FIRST_TOKEN + offsets) % (VOCABULARY - FIRST_TOKEN)
+                token = next_token(text, hashes[at], at + 1, repeats=self._worker.world.repeats)
+                choices = (token - FIRST_TOKEN + offsets) % (VOCABULARY - FIRST_TOKEN)
                 rows.append(np.full(VOCABULARY, -30.0, np.float32))
                 rows[-1][FIRST_TOKEN + choices] = _LOGITS
         self._check_capacity()
