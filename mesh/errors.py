@@ -235,6 +235,12 @@ def is_device_fault(error: MeshError) -> bool:
 FENCED = "fenced"
 
 
+def superseded(old: tuple[int, str], new: tuple[int, str]) -> WorkerError:
+    """The error for a command of the epoch `old` to a worker that obeys `new`. Each is a counter and an owner."""
+    text = f"epoch {old[0]} of {old[1]} is over: this worker obeys epoch {new[0]} of {new[1]}"
+    return WorkerError(text, reason=FENCED)
+
+
 def is_fenced(error: MeshError) -> bool:
     """Whether the error is a WorkerError with the reason `FENCED`."""
     return isinstance(error, WorkerError) and error.reason == FENCED

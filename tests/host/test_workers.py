@@ -19,7 +19,7 @@ from mesh.daemon.host import worker_process, workers
 from mesh.daemon.host.machine import Machine
 from mesh.daemon.host.worker_process import WorkerProcess
 from mesh.daemon.host.workers import WorkerPool
-from mesh.errors import DeadlineExceeded, ModelError, WorkerError
+from mesh.errors import DeadlineExceeded, ModelError, WorkerError, is_fenced
 from mesh.processes import liveness
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.worker import CommandReply, LoadProgressEvent, WorkerPing
@@ -246,8 +246,9 @@ async def test_a_worker_too_busy_for_signs_of_life_is_reported_as_working_and_on
 async def test_an_older_epoch_is_refused_without_disturbing_the_worker():
     async with open_pool() as pool:
         await pool.prepare(assignment())
-        with pytest.raises(WorkerError, match="epoch 2 of owner is over"):
+        with pytest.raises(WorkerError, match="epoch 2 of owner is over") as refusal:
             await pool.prepare(assignment(epoch=(2, "owner")))
+        assert is_fenced(refusal.value)
         await pool.ping("job", "cpu")
 
 

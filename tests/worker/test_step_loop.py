@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from mesh.errors import RequestError, WorkerError
+from mesh.errors import RequestError, WorkerError, is_fenced
 from mesh.protocol.worker import (
     Abort,
     Connect,
@@ -186,8 +186,9 @@ def test_an_older_epoch_is_refused_whatever_it_asks(cast):
         (Abort, old),
         (Shutdown, old),
     ):
-        with pytest.raises(WorkerError, match="is over"):
+        with pytest.raises(WorkerError, match="is over") as refusal:
             ring.told(seat, seat.tell(*tell)).check()
+        assert is_fenced(refusal.value)
     ring.start(PROMPT, 5).check()
     assert ring.finish() == expected(PROMPT, 5)
     assert not seat.loop.ended

@@ -26,7 +26,7 @@ from mesh.daemon.host.machine import Machine
 from mesh.daemon.host.worker_messages import WorkerEvent, from_event, from_held, to_neighbour, to_request, to_resumed
 from mesh.daemon.host.worker_process import OnProgress, WorkerProcess
 from mesh.daemon.jobs.peers import LoadedShard
-from mesh.errors import MeshError, WorkerError
+from mesh.errors import MeshError, WorkerError, superseded
 from mesh.processes.forking import OpenProcess
 from mesh.processes.interpreter import python_module
 from mesh.processes.libraries import NO_PYTORCH
@@ -174,7 +174,7 @@ class WorkerPool:
             await self._end_useless_load(assignment, device)
         worker = await self._worker_for(assignment.job, device, command or self._command)
         if assignment.epoch < worker.epoch:
-            raise WorkerError(_over(assignment.epoch, worker.epoch))
+            raise superseded(assignment.epoch, worker.epoch)
 
         place, backends = self.place(device), self._machine(device).backends or self._backends
 
@@ -400,7 +400,3 @@ def _overlaps(one: Assignment, other: Assignment) -> bool:
     has_common_layers = max(one.start, other.start) < min(one.end, other.end)
     is_cut_alike = one.backend != GGML or one.shard.columns == other.shard.columns
     return one.same_shard(other) or (has_common_layers and is_cut_alike and one.members == other.members)
-
-
-def _over(old: Epoch, new: Epoch) -> str:
-    return f"epoch {old[0]} of {old[1]} is over: this worker obeys epoch {new[0]} of {new[1]}"

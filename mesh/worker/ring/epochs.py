@@ -13,7 +13,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 
-from mesh.errors import DeadlineExceeded, MeshError, WorkerError
+from mesh.errors import DeadlineExceeded, MeshError, WorkerError, superseded
 from mesh.protocol.worker import (
     Abort,
     Command,
@@ -161,9 +161,7 @@ class EpochLoop(ABC):
 
     def _fence(self, epoch: Epoch) -> None:
         if epoch < self.epoch:
-            raise WorkerError(
-                f"epoch {epoch[0]} of {epoch[1]} is over: this worker obeys epoch {self.epoch[0]} of {self.epoch[1]}"
-            )
+            raise superseded(epoch, self.epoch)
         if epoch > self.epoch:
             self._reset(f"superseded by epoch {epoch[0]} of {epoch[1]}")
             if epoch[0] == self.epoch[0]:
