@@ -14,9 +14,11 @@ from mesh.common.backoff import (
     Quarantine,
     Setbacks,
 )
+from mesh.daemon.owner.deployment.outcomes import DeployFailure, ShardFailed
+from mesh.daemon.owner.planning.losses import MAX_REFUSALS, RingLosses
 from mesh.daemon.owner.requests.manager import START_AGAIN_S
 from mesh.daemon.owner.requests.quarantine import MAX_BREAKS, MAX_EXTERNAL_BREAKS, PROOF_TOKENS, count_break, startable
-from mesh.errors import JobFailed, RequestError, WorkerError
+from mesh.errors import JobFailed, RequestError, WorkerError, superseded
 from tests.support.owner.coordinators import ALL_NEEDED, expected, request, running, tokens_of
 from tests.support.owner.job_fakes import token_at
 
@@ -96,6 +98,16 @@ def test_setbacks_count_until_the_ring_has_served_for_a_while():
     assert pauses[-1] == LONGEST_PAUSE_S
     assert setbacks.note(served_s=SOUND_S) == 0
     assert not setbacks.exhausted
+
+
+@pytest.mark.parametrize(
+    ("error", "blamed"), [(WorkerError("lost"), {"a/gpu0"}), (superseded((1, "a"), (2, "b")), set())]
+)
+def test_only_a_worker_that_fails_by_itself_counts_against_its_device(error, blamed):
+    losses = RingLosses()
+    for _ in range(MAX_REFUSALS):
+        losses.note(DeployFailure(ShardFailed("a", error, "a/gpu0")), 0.0, excused=False)
+    assert (losses.refusing_devices, bool(losses.refusing)) == (blamed, bool(blamed))
 
 
 def test_a_site_that_flaps_is_left_alone_for_longer_each_time():

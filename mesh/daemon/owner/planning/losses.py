@@ -13,7 +13,16 @@ from mesh.daemon.owner.deployment.outcomes import (
     RingLoss,
 )
 from mesh.daemon.owner.deployment.routes import NoWay
-from mesh.errors import JobFailed, MeshError, ModelError, PlanError, RequestError, WorkerError, is_without_source
+from mesh.errors import (
+    JobFailed,
+    MeshError,
+    ModelError,
+    PlanError,
+    RequestError,
+    WorkerError,
+    is_fenced,
+    is_without_source,
+)
 from topology.plan import device_of
 
 #: After this many failed deployments in a row a job fails, or pauses if it has served.
@@ -38,13 +47,15 @@ class RingLosses:
 
     `no_way` is set if the last deployment failed because two of its sites cannot reach each other. `absent` are the
     sites that were lost since the last deployment that succeeded, and have not answered since. `departed` are those of
-    them that have said goodbye, and so are not merely cut off.
+    them that have said goodbye, and so are not merely cut off. `missed` also has the sites that have answered since,
+    until the ring tries to go back to them.
     """
 
     def __init__(self) -> None:
         self.no_way: NoWay | None = None
         self.absent: set[str] = set()
         self.departed: set[str] = set()
+        self.missed: set[str] = set()
         #: When the first of the `absent` sites was lost.
         self._absent_since = 0.0
         self._lost = Quarantine()
@@ -64,13 +75,14 @@ class RingLosses:
         anew = [self._lost.lose(site, now) for site in sorted(loss.sites)]
         self._absent_since = self._absent_since if self.absent else now
         self.absent |= loss.sites
+        self.missed |= loss.sites
         if isinstance(loss, DeployFailure) and not excused:
             error = loss.shard.error
             self._failures += 1
             self.no_way = error if isinstance(error, NoWay) else None
-            device, is_broken = device_of(loss.shard.worker), isinstance(error, WorkerError)
+            device, is_broken = device_of(loss.shard.worker), isinstance(error, WorkerError) and not is_fenced(error)
             times = MAX_REFUSALS if is_broken and device and device == self.died_on else 1
-            self._refusals[loss.shard.site] += times * isinstance(error, WorkerError | PlanError | ModelError)
+            self._refusals[loss.shard.site] += times * (is_broken or isinstance(error, PlanError | ModelError))
             self._device_refusals[device] += times * is_broken
             needs_absent = is_without_source(error) and bool(self.absent)
             if needs_absent or self._failures >= MAX_ATTEMPTS or not (persists or worth_another_try(error)):
@@ -111,6 +123,7 @@ class RingLosses:
         self.died_on = ""
         self.absent.clear()
         self.departed.clear()
+        self.missed.clear()
 
     def note_planned_end(self, served_s: float) -> None:
         """Record that an epoch ended without a loss, after serving for `served_s` seconds."""

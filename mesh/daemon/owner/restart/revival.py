@@ -28,6 +28,7 @@ from mesh.errors import PeerBusy, PlanError
 from mesh.protocol.job_states import JobState
 from topology import Plan, TopologyError
 from topology.snapshot import Snapshot
+from topology.survival.losses import site_of
 from topology.weights.rules import keeps_stored_plan
 
 logger = logging.getLogger(__name__)
@@ -156,7 +157,7 @@ class Revival:
 
     async def _wait_for_parking(self, job: str, former: Plan) -> None:
         """Wait while workers that have outlived this peer take the memory of their own plan, until hosts park them."""
-        sites = {key.partition("/")[0] for key in former.needed_bytes}
+        sites = set(map(site_of, former.needed_bytes))
         with trio.move_on_after(PARKING_S):
             while not fits(former, self._view.recent()) and any(  # noqa: ASYNC110 - the view has no events
                 self._view.alive(site) and self._view.has_workers(site, job) for site in sites

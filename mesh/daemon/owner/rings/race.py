@@ -129,7 +129,7 @@ class Race:
         if is_first:
             return
         await trio.sleep(RETURN_S)  # a quick recovery is not to wait for a snapshot
-        away = set(home.sites) - (usable_sites(self._view.snapshot()) - self._losses.absent) - set(live.plan.sites)
+        away = set(home.sites) - (usable_sites(self._view.snapshot()) - self._losses.missed) - set(live.plan.sites)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._look_for_better, live, info)
             if away:
@@ -155,6 +155,7 @@ class Race:
                 if live.is_loading and goes_back(own.wait_s, self._left_s(live, snapshot), has_to_fetch=has_to_fetch):
                     logger.info("job %s goes back to %s", self._ring.id, ", ".join(sorted(away)))
                     self._losses.pardon(away)
+                    self._losses.missed -= away
                     live.end(PlanChange(plan))
                     return
                 if self._ring.parked_plan is not None:

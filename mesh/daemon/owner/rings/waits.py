@@ -5,7 +5,8 @@
 - If it is *desired*, it also outlasts evictions and repeated errors. A job is desired while a submission holds it,
   unless it has a `recovery_timeout`.
 - A ring that another ring *covers* waits and tries again without any limit, and wakes no site
-  (`mesh.daemon.owner.ranking`). A scaled ring never waits: it ends, and the job may add another.
+  (`mesh.daemon.owner.ranking`). A scaled ring ends instead of waiting, and the job may add another. But while no
+  listed ring serves, a scaled ring that has served waits too: its workers may be the quickest way back.
 
 For example, a model needs both ams and fra, and fra loses power. No plan fits, so the ring waits, and the workers at
 ams are not released. When fra is back, the next epoch tries the former plan, whose weights are in place.
@@ -80,9 +81,15 @@ class RingWaits:
         self._is_in_outage = False
 
     @property
+    def _is_dispensable(self) -> bool:
+        """Whether the ring follows load, and ends where another ring would wait."""
+        is_job_served = any(ring.is_ready for ring in self._job.listed_rings)
+        return self._ring.is_scaled and (is_job_served or not self._ring.has_served)
+
+    @property
     def may_wait(self) -> bool:
         """Whether the ring waits for capacity, instead of failing, when no plan fits the mesh."""
-        return not self._ring.is_scaled and (self._job.has_served or self.is_interrupted or self._ring.is_covered)
+        return not self._is_dispensable and (self._job.has_served or self.is_interrupted or self._ring.is_covered)
 
     @property
     def outlasts_errors(self) -> bool:
@@ -122,7 +129,7 @@ class RingWaits:
         takes back what the job has avoided since its crashes, and at last waits for capacity.
         """
         job, ring = self._job, self._ring
-        if ring.is_scaled:
+        if self._is_dispensable:
             return None
         if not ring.is_covered:
             if await self.wake_for_plan() or (job.plan is None and await self.shortage.wait_for_paths(error)):
