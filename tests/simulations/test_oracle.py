@@ -27,6 +27,9 @@ from simulations.seeds.run import play
         pytest.param(710046, id="a partition heals, and the side with the whole context yields"),
         pytest.param(730002, id="a delegation comes after the death of its worker"),
         pytest.param(730035, id="a site is back before its new relay is known"),
+        pytest.param(730021, id="a site is back before its replacement begins to load"),
+        pytest.param(730052, id="the only ring that serves follows load, and is suspended"),
+        pytest.param(740002, id="a poisoned step waits for a lost shard before it crashes"),
     ],
 )
 def test_the_oracle_finds_nothing_when(seed):

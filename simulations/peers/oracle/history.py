@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import signal
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
@@ -19,6 +20,7 @@ from simulations.peers.simulated_mesh import SimulatedMesh
 from simulations.peers.workers.process import SimulatedWorker
 from topology.model import ModelSpec
 from topology.scenario import FaultAction, MeshScenario
+from topology.survival.losses import site_of
 
 #: A load counts as the reason for a worker's end if it begins within this time.
 RELOAD_WITHIN_S: Final = 30.0
@@ -136,12 +138,14 @@ class RunHistory:
             if now_s - at_s <= RELOAD_WITHIN_S
             and not (self._was_struck(shard.job, at_s, busy) or self._was_evicted(shard))
         ]
-        gone = (shard for worker, shard in before.items() if worker not in self._loaded)
+        # A step may crash its worker long after a poison prompt has entered it.
+        sound = {worker: shard for worker, shard in before.items() if worker.returncode != -signal.SIGSEGV}
+        gone = (shard for worker, shard in sound.items() if worker not in self._loaded)
         self.ended += ((now_s, shard) for shard in gone if self._was_healthy(shard))
 
     def _was_struck(self, job: str, since_s: float, shards: Sequence[LoadedShard]) -> bool:
         """Whether a later fault or poison prompt has hit one of a job's `shards`, which nobody could foresee."""
-        sites = {shard.device.partition("/")[0] for shard in shards if shard.job == job}
+        sites = {site_of(shard.device) for shard in shards if shard.job == job}
         later = (each.fault for each in self.injector.history if each.began_s > since_s)
         return self.broken_s > since_s or any(sites.intersection(fault.sites) for fault in later)
 
