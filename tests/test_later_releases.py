@@ -206,6 +206,14 @@ def test_peers_of_different_gossip_versions_tell_each_other_their_releases():
     assert answers(core(), CODEC.join_notice(Notice(True, FAR))) == [CODEC.join_notice(Notice(False, THIS_RELEASE))]
 
 
+def test_a_damaged_datagram_of_the_same_release_leaves_no_advice_to_upgrade():
+    peer = core()
+    answers(peer, ping(codec.VERSION + 1))
+    answers(peer, CODEC.join_notice(Notice(False, THIS_RELEASE)))
+    assert not peer.incompatible.reasons(2.0)
+    assert not any("share no protocol" in line for line in peer.incompatible.news())
+
+
 def test_notices_change_no_membership_and_take_bounded_memory():
     peer = core()
     for port in range(1, 200):

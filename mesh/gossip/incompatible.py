@@ -39,6 +39,9 @@ class IncompatiblePeers:
     def saw(self, address: str, datagram: OtherVersion, now: float) -> Notice | None:
         """Record a datagram of another gossip version. Returns the version notice to send back, if one is due."""
         notice = datagram.notice
+        if notice is not None and notice.release == THIS_RELEASE:  # a datagram was damaged on its way
+            self.forget(address)
+            return None
         self._sightings = {at: each for at, each in self._sightings.items() if now - each.seen_s < FORGET_S}
         before = self._sightings.get(address)
         if (datagram.version == NOTICE_VERSION and notice is None) or (
