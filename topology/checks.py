@@ -22,17 +22,20 @@ MOST = 2**31 - 1
 def nearest(name: str, known: Iterable[str], what: str) -> str:
     """A hint for an error message: the closest known name, or all known names if none is close."""
     names = sorted(known)
-    folded = {each.casefold(): each for each in names}
-    close = difflib.get_close_matches(name.casefold(), folded, n=1, cutoff=0.5)
-    if close:
-        return f"did you mean {folded[close[0]]!r}?"
+    if (closest := _closest(name, names)) is not None:
+        return f"did you mean {closest!r}?"
     return f"{what} are {', '.join(names)}" if names else f"none are {what}"
 
 
 def _guess(name: str, known: Iterable[str]) -> str:
     """The end of an error message that has listed the known names already: the closest one, if any is close."""
-    hint = nearest(name, known, "known")
-    return f": {hint}" if hint.endswith("?") else ""
+    closest = _closest(name, known)
+    return "" if closest is None else f": did you mean {closest!r}?"
+
+
+def _closest(name: str, known: Iterable[str]) -> str | None:
+    folded = {each.casefold(): each for each in sorted(known)}
+    return next(map(folded.get, difflib.get_close_matches(name.casefold(), folded, n=1, cutoff=0.5)), None)
 
 
 def _spelt(value: Any, names: Iterable[str]) -> str | None:

@@ -42,7 +42,7 @@ EXIT_DISK_FULL, _DISK_FULL = 74, (errno.ENOSPC, errno.EDQUOT)
 
 Peer = Annotated[
     str | None,
-    typer.Option("--peer", metavar="HOST:PORT", help="The peer to ask [default: $MESH_PEER, else 127.0.0.1:7700]."),
+    typer.Option("--peer", metavar="HOST:PORT", help="The peer to ask [default: $MESH_PEER, else your peer here]."),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON; an error is JSON too, on stderr.")]
 Debug = Annotated[bool, typer.Option("--debug", help="Show a stack trace with an error.")]

@@ -127,8 +127,8 @@ SECTIONS: Final[dict[str, dict[str, Place | VerbGroup]]] = {
 
 #: Other spellings of verbs, as in ollama and docker.
 ALIASES: Final = {"ls": "list", "remove": "rm", "version": "--version"}
-#: Verbs that `mesh --help` leaves out, because `run`, `ps` and `list` do their everyday work.
-SYNONYMS: Final = frozenset({"chat", "jobs", "models"})
+#: Verbs that `mesh --help` leaves out, because `run` and `ps` do their everyday work.
+SYNONYMS: Final = frozenset({"chat", "jobs"})
 #: What to type in place of the verbs of other tools.
 HINTS: Final = {
     "show": "`mesh plan MODEL` shows where a model would run, and `mesh explain JOB` how one is served",

@@ -56,12 +56,13 @@ def with_goal(plan: Plan, base: Plan, asked: Constraints, *, worst: Loss, copied
     if copied_at:
         means.append(f"spare copies of {format_bytes(redundancy.spare_bytes)} at {abridged(copied_at)}")
     price = f"for {redundancy.price_per_hour:.3g} an hour more" if redundancy.price_per_hour else "at no price"
-    goal = f"{GOAL}{asked.survive}"
+    goal, rate = f"{GOAL}{asked.survive}", plan.predicted.tokens_per_s
+    remaining = f"{redundancy.tokens_per_s:.3g} of {rate:.3g}" if redundancy.tokens_per_s <= rate else f"all {rate:.3g}"
     lines = [
         f"{goal} takes {' and '.join(means)}, {price}" if means else f"{goal} takes no further means",
         f"{goal}: after the worst loss, that of {worst.name}, a text of {redundancy.text_tokens} tokens "
         f"waits {format_duration(redundancy.pause_s)} of the {asked.max_pause_s:g} s allowed; "
-        f"{redundancy.tokens_per_s:.3g} of {plan.predicted.tokens_per_s:.3g} tokens/s remain for one stream",
+        f"{remaining} tokens/s remain for one stream",
     ]
     plan = plan if plan.memory_bytes == base.memory_bytes else with_parts(plan)
     return replace(plan, why=(*plan.why, *lines))

@@ -342,7 +342,8 @@ class Authority(AuthorityFiles):
             register = self.register()
             held = register["sites"].get(site)
             if held is None:
-                raise IdentityError(f"site {site!r} never had a certificate of this cluster; see: mesh members")
+                hint = "see: mesh members, or for a user: mesh token list"
+                raise IdentityError(f"site {site!r} never had a certificate of this cluster; {hint}")
             if held["revoked"]:
                 return self.document
             if site == register["issuer"]:
