@@ -23,7 +23,7 @@ from simulations.peers.virtual.process import chance_of
 from simulations.seeds.faults import FIRST_S, draw, draw_join, seconds
 from topology.constraints import LEVELS
 from topology.cost.computing import PREFILL_TOKENS
-from topology.plan import Plan
+from topology.plan import Plan, device_of
 from topology.scenario import MeshScenario
 
 _Entry = dict[str, Any]
@@ -208,10 +208,10 @@ def _aimed(chance: random.Random, theme: str, document: _Entry, plan: Plan, faul
     shard = chance.choice(plan.shards)
     region = next(site["location"] for site in document["sites"] if site["name"] == shard.site)
     in_region = [site for site in document["sites"] if site["location"] == region]
-    targets = [shard.key, shard.site, document["jobs"][0]["owner"]]
+    targets = [device_of(shard.key), shard.site, document["jobs"][0]["owner"]]
     targets += [region] if len(in_region) < len(document["sites"]) else []
     if theme == SHARDS:
-        targets += [shard.key] * 3
+        targets += [device_of(shard.key)] * 3
     if theme == RELAYED:
         targets += [site["name"] for site in document["sites"][2:]] * 3
     target = chance.choice(targets)
