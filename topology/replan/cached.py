@@ -43,7 +43,8 @@ def following(search: SiteSearch, seeds: Sequence[Candidate], disks: Disks) -> I
     layers = cached_layers(search, disks)
     whole = sorted(site for site, own in layers.items() if len(own) == search.model.layers)
     parts = frozenset(layers.keys() - whole)
-    sets = [parts, *(parts | {site} for site in whole[:2])]
+    # A faster site with a few layers would hide a site that has them all, so that is also searched alone.
+    sets = dict.fromkeys([parts, *(others | {site} for site in whole[:2] for others in (parts, frozenset[str]()))])
     found = [*seeds, *filter(None, (search.on(names) for names in sets if 0 < len(names) <= _SITES))]
     chains = list(_chains(search, disks))
     yield from chains
