@@ -84,8 +84,8 @@ class Successor:
     `jobs` returns other sites' jobs (`claims.owned`), and `withdrawn` those that have ended for good
     (`claims.withdrawn`). `refuses(site)` says whether the site's machine answers that no peer runs there.
     `wall` returns seconds since 1970. For `revoked_signer` see `Appointments`. `on_yield(job)` is called when
-    another site's claim has won. `on_orphans(entries)` gets the gossip entries, by owner and id, of the followed jobs
-    whose owner has fallen silent, whenever those change.
+    another site's claim has won, or a takeover was refused. `on_orphans(entries)` gets the gossip entries, by owner and
+    id, of the followed jobs whose owner has fallen silent, whenever those change.
     """
 
     def __init__(
@@ -426,6 +426,7 @@ class Successor:
                         if self._may_take(followed.id):
                             self._take_over(followed, info, provisional=not is_heard)
                         return False
+                    self._on_yield(followed.id)  # this site's own workers may have accepted it
                     if not is_gone:  # other peers still hear the owner, so it may answer again
                         await trio.sleep(RETRY_S)
                         return True
