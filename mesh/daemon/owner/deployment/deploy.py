@@ -46,7 +46,7 @@ from mesh.wire.v1 import peer_pb2
 from topology.model import PREFILL_CHUNK
 from topology.network.encodings import coded_bytes
 from topology.placement import disk_sites
-from topology.plan import Plan, Shard, Standby
+from topology.plan import Plan, Shard, Standby, device_of
 
 #: The name prefix of relayed channels.
 _RELAYED = b"~"
@@ -340,9 +340,17 @@ async def release(
     The site of a `failed_group` is told how that GPU group failed.
     """
     kept = {} if following is None else {worker.key: worker for worker in _workers(following)}
-    kept.pop(restart, None)
+    for key in (restart, *_split_groups(former, following or former)):
+        kept.pop(key, None)
     sites_to_call = {worker.site for worker in _workers(former) if worker.key not in kept}
     await _keep_only(view, kept.values(), sites_to_call - set(lost), job, epoch, failed_group=failed_group)
+
+
+def _split_groups(former: Plan, following: Plan) -> list[str]:
+    """The workers of GPU groups that `following` dissolves, and that hold a GPU which another worker needs."""
+    needed = {device_of(worker.key) for worker in following.workers}
+    old, new = ({tuple(s.key for s in each.shards) for each in p.stages if each.is_group} for p in (former, following))
+    return [worker for worker, *members in old - new if needed.intersection(map(device_of, members))]
 
 
 async def release_unused(view: ClusterView, plan: Plan, *, job: str, epoch: tuple[int, str]) -> None:
