@@ -44,6 +44,23 @@ def test_a_shorter_context_is_better_than_a_dead_device():
     assert served_on(seen) == [("a",), ("b",)] and longest_pause_s(seen) < 15
 
 
+@pytest.mark.parametrize("rebalance", [True, False])
+@pytest.mark.in_ci(rows=1)
+def test_a_shorter_context_answers_while_the_weights_for_the_whole_context_travel(rebalance):
+    seen = played(
+        {"a": ["H100"], "b": ["RTX 3060"], "c": ["L40S"]},
+        {"lose": "a"},
+        duration="3 min" if rebalance else "10 s",
+        job={"weights_at": ["a", "b"]},
+        site={"c": {"line": "1 Gbit/s"}},
+        context=100_000,
+        rebalance=rebalance,
+    )
+    assert (served_on(seen)[1], served_on(seen)[-1]) == (("b",) if rebalance else ("c",), ("c",))
+    assert seen.jobs[-1].plan.context == 100_000
+    assert not rebalance or longest_pause_s(seen) < 15
+
+
 def test_the_survivor_stays_until_a_site_behind_a_relay_is_back():
     devices, cut = {"o": ["RTX 3060"], "b": ["RTX 3060"], "r": []}, {"from": "o", "to": "b", "reachable": False}
     far = {"b": {"location": "us-east-1"}}

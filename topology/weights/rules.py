@@ -22,7 +22,7 @@ Rules:
 2. While users wait, the job takes a slower plan if that saves more waiting than it loses in ten minutes of serving. So
    a plan that serves a minute sooner may be a tenth slower. After a loss, a *stopgap* may be any slower, if it would
    finish a typical request in a much shorter time, and 10 s sooner. The job fetches the faster plan's weights while the
-   stopgap serves, so a job with `rebalance=false` takes none.
+   stopgap serves, so a job with `rebalance=false` takes none. A stopgap may also have less than the job's `context`.
 3. After a loss, the replacement races the lost site's return, because an outage may be shorter than a transfer.
    - The survivors stay until the replacement's weights are on disk, unless another job or a task needs their memory.
    - If the replacement changes the survivors' layers and loads for 20 s or more, it first waits for the lost site: for

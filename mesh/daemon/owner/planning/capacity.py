@@ -174,15 +174,23 @@ class Shortage:
         return bool(back)
 
 
+async def await_rival_owner(ring: RingState, view: ClusterView) -> None:
+    """Wait, for `YIELD_S` at most, while another site has the better claim to a ring's job.
+
+    Both sides of an outage may own the job now. The worse claim is about to yield, and must take neither the other
+    side's workers nor their memory.
+    """
+    with trio.move_on_after(YIELD_S):
+        while view.running().get(ring.job.id, (ring.owner,))[0] != ring.owner:  # noqa: ASYNC110 - it has no events
+            await trio.sleep(RETURN_S)
+
+
 async def restored(ring: RingState, view: ClusterView, former: Plan) -> Plan | None:
     """A ring's `former` plan, which its parked workers may still hold. None if its devices are gone or taken.
 
     The planner cannot tell: right after an outage, gossip still shows the parked workers' memory as used.
     """
-    # Both sides of an outage may own the job now. The worse claim is about to yield, and must not take the workers.
-    with trio.move_on_after(YIELD_S):
-        while view.running().get(ring.job.id, (ring.owner,))[0] != ring.owner:  # noqa: ASYNC110
-            await trio.sleep(RETURN_S)
+    await await_rival_owner(ring, view)
     plan = replace(ring.standbys.without_mirrors(ring.standbys.without_failed(former)), displaces=())
     if devices_of(plan) & ring.job.devices_beside(ring, only_placed=True):
         return None

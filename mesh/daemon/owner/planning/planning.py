@@ -69,6 +69,7 @@ from topology.snapshot import Device, Site, Snapshot
 from topology.survival.fallbacks import beside_fallbacks
 from topology.survival.losses import Loss, site_of, without_devices
 from topology.survival.rules import OPEN, RESTRICTED, WITHHELD, precedence, rings_asked
+from topology.weights.rules import is_stopgap
 
 logger = logging.getLogger(__name__)
 
@@ -359,10 +360,11 @@ class RingPlanner:
     async def fallback(self, info: ModelInfo, plan: Plan, snapshot: Snapshot, *, is_copied: bool) -> Plan:
         """The plan that would follow `plan` on this snapshot. It changes nothing. Raises TopologyError, MeshError.
 
-        If it `is_copied` in advance, its transfer matters less than its KV caches. If a stated context does not fit,
-        the plan has the shortest context that a recovery would accept.
+        If it `is_copied` in advance, its transfer matters less than its KV caches. If a stated context does not fit, or
+        a stopgap would serve first, the plan has the shortest context that a recovery would accept.
         """
         previous, terms = by_device(smallest(plan)), MoveTerms(is_last=True)
+        shorter = replace(self._ring.wanted, context=DEFAULT_CONTEXT)
         if not is_copied:  # its users will wait for the transfer, so it is planned as after the loss
             lost = [each.name for each in snapshot.sites if each.drained and each.name in plan.sites]
             snapshot = snapshot.without(lost)
@@ -373,9 +375,13 @@ class RingPlanner:
                 return await self.fallback(replace(info, draft=None), plan, snapshot, is_copied=is_copied)
             if (self._ring.wanted.context or 0) <= DEFAULT_CONTEXT:
                 raise
-            shorter = replace(self._ring.wanted, context=DEFAULT_CONTEXT)
             return await self._partition(info, self._alive(snapshot), shorter, previous, terms=terms)
-        return await self._keeping_size(found, plan, info, snapshot, terms) if is_copied else found
+        if is_copied:
+            return await self._keeping_size(found, plan, info, snapshot, terms)
+        if (is_at_hand := self._stopgap_test(found, snapshot)) is not None:
+            stopgap = await self._partition(info, self._alive(snapshot), shorter, previous, terms=terms)
+            return stopgap if is_at_hand(stopgap) else found
+        return found
 
     @property
     def may_rent(self) -> bool:
@@ -666,6 +672,8 @@ class RingPlanner:
         """
         async with self._aids.turns.take(self._ring):
             found = await self._unless_on_suspect(await self._following(info))
+            if (stopgap := await self.shortened_stopgap(info, found)) is not None:
+                found, self.is_shortened = stopgap, True
             earlier = list(filter(self._view.alive, self._losses.sites(trio.current_time()) - self._losses.absent))
             if not (earlier and self.gives_up(found) and (back := await answering(self._view, earlier))):
                 return found
@@ -715,7 +723,32 @@ class RingPlanner:
                 else:
                     raise
 
-    async def _shortened(self, plan: Callable[..., Awaitable[Plan]]) -> Plan | None:
+    async def shortened_stopgap(self, info: ModelInfo, awaited: Plan) -> Plan | None:
+        """A plan with a shorter context that serves while the weights of `awaited` travel; None if there is none."""
+        snapshot = self._view.recent()
+        if self._losses.exclusions() or (is_at_hand := self._stopgap_test(awaited, snapshot)) is None:
+            return None
+        return await self._shortened(partial(self.plan, info), is_at_hand)
+
+    def _stopgap_test(self, awaited: Plan, snapshot: Snapshot) -> Callable[[Plan], bool] | None:
+        """Whether a plan with a shorter context is a stopgap for `awaited`: see rule 2 of `topology.weights.rules`.
+
+        None if no such plan can be.
+        """
+        ring = self._ring
+        if (ring.wanted.context or 0) <= DEFAULT_CONTEXT or not ring.wanted.rebalance:
+            return None
+        late = estimate(snapshot, ring, awaited)
+
+        def is_at_hand(plan: Plan) -> bool:
+            own = estimate(snapshot, ring, plan)
+            return not own.transfer.lacking_bytes and is_stopgap(own.wait_s, late.wait_s)
+
+        return is_at_hand if is_stopgap(0.0, late.transfer.seconds) else None
+
+    async def _shortened(
+        self, plan: Callable[..., Awaitable[Plan]], is_useful: Callable[[Plan], bool] = lambda plan: True
+    ) -> Plan | None:
         """A plan with which a job that no ring serves answers at least its shorter requests; None if none fits."""
         ring = self._ring
         if ring.is_covered or ring.is_scaled or not ring.job.has_served:
@@ -728,9 +761,12 @@ class RingPlanner:
             is_worth_trying = shortest < longest
         found, context = None, shortest
         for _ in range(_BISECTIONS * is_worth_trying):
-            try:
-                found, shortest = await plan(terms=MoveTerms(context=context, is_trial=True)), context
-            except TopologyError:
+            tried = None
+            with contextlib.suppress(TopologyError):
+                tried = await plan(terms=MoveTerms(context=context, is_trial=True))
+            if tried is not None and is_useful(tried):
+                found, shortest = tried, context
+            else:
                 longest = context
             context = (shortest + longest) // 2 // _CONTEXT_STEP * _CONTEXT_STEP
             if found is None or context <= shortest:

@@ -27,7 +27,15 @@ from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
 from mesh.daemon.owner.deployment.outcomes import PlanChange
 from mesh.daemon.owner.deployment.prefetch import prefetch
 from mesh.daemon.owner.dropped import dropped
-from mesh.daemon.owner.planning.capacity import AGAIN_S, LOOK_S, RETURN_S, answering, free_units, restored
+from mesh.daemon.owner.planning.capacity import (
+    AGAIN_S,
+    LOOK_S,
+    RETURN_S,
+    answering,
+    await_rival_owner,
+    free_units,
+    restored,
+)
 from mesh.daemon.owner.planning.estimates import estimate, usable_sites
 from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.daemon.owner.planning.planning import RingPlanner
@@ -43,6 +51,7 @@ from topology.weights.rules import (
     fetches_first,
     goes_back,
     is_clearly_sooner,
+    is_much_sooner,
     may_rival,
     patience_s,
     takes_rival,
@@ -181,16 +190,23 @@ class Race:
             await trio.sleep(LOOK_S)
 
     async def _look_for_better(self, live: LiveEpoch, info: ModelInfo) -> None:
-        """Plan again during a long transfer: when sites or their free memory have changed, and every `AGAIN_S`."""
+        """Plan again during a long transfer, every `AGAIN_S`.
+
+        Also when sites or their free memory have changed, and when a line has proved much slower than was assumed.
+        """
         ring, again_at = self._ring, trio.current_time() + AGAIN_S
         seen, refused_until = self._usable(), trio.current_time() + REFUSED_S
+        assumed_s = estimate(self._view.recent(), ring, live.plan).transfer.seconds
         while live.is_loading:
             await trio.sleep(LOOK_S)
-            if seen == (seen := self._usable()) and trio.current_time() < again_at:
+            transfer_s = estimate(self._view.recent(), ring, live.plan).transfer.seconds
+            is_due = trio.current_time() >= again_at or is_much_sooner(assumed_s, transfer_s)
+            if seen == (seen := self._usable()) and not is_due:
                 continue
-            again_at = trio.current_time() + AGAIN_S
-            if not is_clearly_sooner(LOOK_S, estimate(self._view.recent(), ring, live.plan).transfer.seconds):
+            again_at, assumed_s = trio.current_time() + AGAIN_S, transfer_s
+            if not is_clearly_sooner(LOOK_S, transfer_s):
                 continue
+            await await_rival_owner(ring, self._view)
             shunned = self._refusing_devices() if trio.current_time() < refused_until else frozenset[str]()
             with suppress(MeshError, TopologyError):
                 plan = await self._planning.elsewhere(info, must=False, shunned=shunned)
@@ -205,6 +221,10 @@ class Race:
                 if live.is_loading and is_rival and takes_rival(own_s, self._left_s(live, snapshot)):
                     logger.info("job %s has its weights sooner at %s", ring.id, ", ".join(plan.sites))
                     live.end(PlanChange(plan))
+                    return
+                if (stopgap := await self._planning.shortened_stopgap(info, live.plan)) and live.is_loading:
+                    logger.info("job %s serves with context %d until its weights arrive", ring.id, stopgap.context)
+                    live.end(PlanChange(stopgap))
                     return
 
     def _refusing_devices(self) -> frozenset[str]:

@@ -23,7 +23,7 @@ from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.sleepers import Sleeper, refusal
 from mesh.daemon.owner.deployment.deploy import EpochSpec
 from mesh.daemon.owner.next_action import RetryLater, WaitForCapacity
-from mesh.daemon.owner.planning.capacity import AGAIN_S, Shortage, missing, restored
+from mesh.daemon.owner.planning.capacity import AGAIN_S, Shortage, await_rival_owner, missing, restored
 from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.daemon.owner.planning.waking import Waking, shortfall
@@ -161,7 +161,10 @@ class RingWaits:
         if not (is_outage or self._losses.refusing_devices):
             await self._release()
         await self.for_capacity(error, pause_s)
-        return await self._after_outage() or EpochSpec()
+        if (spec := await self._after_outage()) is not None:
+            return spec
+        await await_rival_owner(self._ring, self._view)
+        return EpochSpec()
 
     async def _after_outage(self) -> EpochSpec | None:
         """The spec that tries the former plan, once, if its sites are back from an outage and reach each other."""
