@@ -140,8 +140,8 @@ class RunHistory:
         ]
         # A step may crash its worker long after a poison prompt has entered it.
         sound = {worker: shard for worker, shard in before.items() if worker.returncode != -signal.SIGSEGV}
-        gone = (shard for worker, shard in sound.items() if worker not in self._loaded)
-        self.ended += ((now_s, shard) for shard in gone if self._was_healthy(shard))
+        gone = ((min(now_s, worker.exited_s), shard) for worker, shard in sound.items() if worker not in self._loaded)
+        self.ended += ((at_s, shard) for at_s, shard in gone if self._was_healthy(shard))
 
     def _was_struck(self, job: str, since_s: float, shards: Sequence[LoadedShard]) -> bool:
         """Whether a later fault or poison prompt has hit one of a job's `shards`, which nobody could foresee."""

@@ -121,6 +121,7 @@ class SimulatedWorker:
         self.world = world
         self._reading_until_s = -math.inf
         self.returncode: int | None = None
+        self.exited_s = math.inf
         self._input, self._output = Input(self._receive, partial(self.exit, 0)), VirtualStdout()
         self.stdin: trio.abc.SendStream | None = self._input
         self.stdout: trio.abc.ReceiveStream | None = self._output
@@ -160,7 +161,7 @@ class SimulatedWorker:
     def exit(self, code: int) -> None:
         """End the process with this exit code, and reset its connections."""
         if self.returncode is None:
-            self.returncode = code
+            self.returncode, self.exited_s = code, self._clock.now_s
             self._input.broken = True
             self.world.network.note(f"{self.name} exits {code}")
             self._effects.clear()
