@@ -105,7 +105,8 @@ def test_a_ring_leaves_a_lost_relay_before_its_connections_time_out():
 
 
 def test_a_dead_device_does_not_interrupt_the_transfer_to_its_replacement(caplog):
-    devices, slow = {"a": ["2 x RTX 3090"], "b": ["2 x RTX 3090"]}, {"b": {"line": "1 Gbit/s"}}
+    # The transfer ends within `REFUSED_S`, after which the device would rightly get another try.
+    devices, slow = {"a": ["2 x RTX 3090"], "b": ["2 x RTX 3090"]}, {name: {"line": "1.5 Gbit/s"} for name in "ab"}
     job = {"strategy": "tensor_parallelism", "weights_at": ["a"]}
     with caplog.at_level("INFO", "mesh.daemon.owner.rings.race"):
         seen = played(devices, {"lose": "a/gpu1"}, duration="10 s", job=job, site=slow, shards=2, stages=1)
