@@ -459,6 +459,20 @@ async def test_a_site_that_was_paused_when_a_job_began_succeeds_it_once_it_resum
         assert job.successors.sites == ("b",)
 
 
+async def test_a_job_that_comes_back_to_a_former_owner_gets_successors_again(tmp_path, autojump_clock):
+    async with three_sites(tmp_path) as (world, job):
+        site = "a"
+        for _ in range(4):  # only b and c may succeed
+            coordinator = world.registries[site].get(job.id)
+            await coordinator.job.wait_ready()
+            world.owners[site].appoint()
+            assert coordinator.job.successors.sites
+            await trio.sleep(1)
+            world.registries[site].pass_on(coordinator)
+            site = coordinator.job.successors.sites[0]
+            await trio.sleep(10)
+
+
 async def test_a_private_job_has_no_successor(tmp_path, autojump_clock):
     async with three_sites(tmp_path, sites=["a"], private=True) as (world, job):
         world.lose("a")

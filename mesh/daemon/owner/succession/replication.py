@@ -48,8 +48,8 @@ class JobReplicator:
         self._appointments = appointments
         self._on_change = on_change
         self._seen: tuple[frozenset[tuple[object, ...]], bool] = frozenset(), False
-        #: The jobs that have their successors.
-        self._appointed: set[str] = set()
+        #: The jobs that have their successors, by id. A job that comes back to this site is another object.
+        self._appointed: dict[str, OwnedJob] = {}
         #: The jobs that this site has owned while their constraints allowed it.
         self._allowed: set[str] = set()
 
@@ -79,20 +79,24 @@ class JobReplicator:
 
     def appoint_for_new_jobs(self) -> None:
         """Appoint at once if a job has just got its first sites, so that its successors prepare while it loads."""
-        if any(c.job.id not in self._appointed and c.job.sites and not c.job.ended for c in self._registry):
+        if any(self._lacks_successors(c.job) and c.job.sites and not c.job.ended for c in self._registry):
             self.appoint()
+
+    def _lacks_successors(self, job: OwnedJob) -> bool:
+        return self._appointed.get(job.id) is not job
 
     def appoint(self) -> None:
         """Choose and appoint the successors of every job from the sites that are alive now."""
         jobs = {c.job.id: c.job for c in self._registry if c.job.sites and not c.job.ended}
         if not jobs:
+            self._appointed = {}
             return
         snapshot = self._view.recent()
         changed, sleeping = False, self._view.sleepers.when_idle()
         sites = frozenset((s.name, s.region, s.trusted, s.drained, s.name in sleeping) for s in snapshot.sites)
         if (sites, has_marks := self._view.has_marks()) != self._seen:
-            self._seen, self._appointed = (sites, has_marks), set()
-        for job in [each for each in jobs.values() if each.id not in self._appointed]:
+            self._seen, self._appointed = (sites, has_marks), {}
+        for job in filter(self._lacks_successors, jobs.values()):
             able = snapshot
             if needs_marks(job.wanted) and has_marks:
                 able = snapshot.without(compat.without_marks(snapshot, self._view.release))
@@ -101,7 +105,7 @@ class JobReplicator:
                 job.successors.sites = wanted
                 job.notify()
                 changed = True
-        self._appointed = set(jobs)
+        self._appointed = jobs
         if changed:
             self._on_change()
 
