@@ -135,7 +135,9 @@ class Activity:
     def _observe(self, job: HostedJob, slot: str, device: str, timed: Sequence[TimedSteps], now: float) -> None:
         """Judge one of a worker's devices by the worker's latest steps."""
         shard = job.shards[slot]
-        speed = self._speeds[device]
+        speed, probation = self._speeds[device], self._probations.get(device)
+        if probation is not None and probation.is_in_group and not shard.members:
+            self._clear(device)  # its own steps now tell whether it was the slow member
         part = part_of(shard)
         own = _Report(now, sum(shape.seconds for shape in timed if shape.is_plausible), speed.usual_s(part, timed))
         reports = self._reports.setdefault(device, {})

@@ -10,7 +10,8 @@ A *relapse* is a slowdown within `REMEMBERED_S` of the end of the last probation
    a slow half minute never moves a job that has become idle. But if the device's next steps are slow again, the same
    period goes on. Otherwise a chat with pauses between its answers would stay on a slow device for ever.
 5. Nor does a GPU need that rest, except in a relapse, if it was last slow in a GPU group. One slow member makes all of
-   them seem slow, and the job needs to know which of them it can use.
+   them seem slow, and the job needs to know which of them it can use. For the same reason such a GPU is judged anew
+   once it computes alone.
 
 Example: a game slows a GPU, and its job leaves. Tests fail for an hour. The first one after the game clears the GPU.
 """
