@@ -47,6 +47,8 @@ from mesh.protocol.job_states import ENDED, JobState
 LEASE_S: Final = 5.0
 #: Long enough for a router to restart.
 PARKED_S: Final = 300.0
+#: Gossip brings a successor's claim within this time.
+HAND_OVER_S: Final = 2.0
 
 
 class Leases:
@@ -86,8 +88,30 @@ class Leases:
             if job_of_ring(hosted.id) == job and hosted.epoch[1] == self._load.site:
                 hosted.yielded_epoch = hosted.epoch
 
-    def hand_over(self, request: OfJob) -> None:
+    async def hand_over(self, request: OfJob) -> None:
         """Give a job's owner the workers that nobody listens to, before `request` begins an epoch here.
+
+        A successor's call may be quicker than the gossip that proves its claim, or than the end of the former owner's
+        subscription. So it waits up to `HAND_OVER_S` for that owner's workers, instead of loading the same beside them.
+        """
+        self._hand_over(request)
+        with trio.move_on_after(HAND_OVER_S):
+            while self._may_yet_inherit(request):
+                await trio.sleep(HAND_OVER_S / 20)
+                self._hand_over(request)
+
+    def _may_yet_inherit(self, request: OfJob) -> bool:
+        """Whether another owner's workers of the ring are here, and the caller may be that owner's successor."""
+        jobs = self._load.jobs
+        if jobs.find(request) is not None or not any(job.id == request.job and job.reserved_bytes for job in jobs):
+            return False
+        if (known := self.owner_of(job_of_ring(request.job))) is None:
+            return False
+        owner, entry = known
+        return not entry.state or request.epoch.owner in (owner, *entry.successors)
+
+    def _hand_over(self, request: OfJob) -> None:
+        """Do what `hand_over` can do now.
 
         Workers that have seen this epoch's counter already, under another owner or before a restart, keep only their
         weights. A former owner gets only parked or yielded workers back: gossip may not know yet that a successor needs

@@ -99,7 +99,7 @@ class PeerService:
         fails.
         """
         self._check_open()
-        self.leases.hand_over(request)
+        await self.leases.hand_over(request)
         job = self._admit(request, begins=True)
         if request.workload == FILES:
             await self._fetch(request, job, progress)
@@ -324,7 +324,7 @@ class PeerService:
     @asynccontextmanager
     async def events(self, request: peer_pb2.EventsRequest) -> AsyncIterator[AsyncIterator[peer_pb2.WorkerEvent]]:
         """Subscribe to the events of the job's local workers. The subscription keeps the workers alive."""
-        self.leases.hand_over(request)
+        await self.leases.hand_over(request)
         job = self._admit(request, begins=True)
         send, receive = trio.open_memory_channel[peer_pb2.WorkerEvent](math.inf)
         job.subscribe(send)
