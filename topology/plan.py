@@ -571,6 +571,9 @@ class Plan:
     def promoted(self, lost: Collection[str]) -> Plan | None:
         """Replace lost shards by their standbys.
 
+        Shards sum their results twice in every layer, so a stage that was at one site stays at one if it can: its
+        healthy shards then change places with their standbys, too.
+
         Args:
             lost: The lost sites, or devices as `site/device`.
 
@@ -591,6 +594,23 @@ class Plan:
                 plan = plan.taken_over_by(standby)
                 if standby.whole:
                     break
+            if len({shard.site for shard in stage.shards}) == 1:
+                plan = plan._gathered(index, away_from=stage.shards[0].site)
+        return plan
+
+    def _gathered(self, index: int, *, away_from: str) -> Plan:
+        """The plan with a stage's shards at the one other site where some are, if that has standbys for the rest."""
+        shards = self.stages[index].shards
+        sites = {shard.site for shard in shards} - {away_from}
+        behind = {rank: shard for rank, shard in enumerate(shards) if shard.site == away_from}
+        copies = {each.rank: each for each in self.standbys if each.stage == index and {each.site} == sites}
+        if not all(rank in copies and not copies[rank].whole for rank in behind):
+            return self
+        plan = self
+        for rank, shard in behind.items():
+            plan = plan.taken_over_by(copies[rank])
+            relieved = replace(copies[rank], site=shard.site, device=shard.device, kind=shard.kind)
+            plan = replace(plan, standbys=(*plan.standbys, relieved))
         return plan
 
     def taken_over_by(self, standby: Standby) -> Plan:

@@ -85,6 +85,16 @@ def test_an_unknown_site_is_named():
         aftermath(cluster(a=900), [], ["paris"])
 
 
+def test_a_stage_of_shards_goes_to_the_site_of_its_standbys_as_a_whole():
+    near = cluster(a=900, b=900)
+    pairs = (replace(site, devices=(*site.devices, replace(site.devices[0], name="cpu1"))) for site in near.sites)
+    plan = partition(replace(near, sites=tuple(pairs)), MODEL, {"shards": 2, "stages": 1, "standbys": 2})
+    (home,), (lost, healthy) = plan.sites, plan.shards
+    after = plan.promoted({lost.key})
+    assert {shard.key for shard in after.shards} == {standby.key for standby in plan.standbys}
+    assert home not in after.sites and [after.held_by(standby) for standby in after.standbys] == [healthy]
+
+
 def test_a_standby_takes_over_without_loading_and_a_mirror_without_computing_again():
     job, running = placed(cluster(a=900, b=900, c=900), standbys=1)
     (serves,), (standby,) = job.plan.sites, job.plan.standbys
