@@ -34,8 +34,11 @@ from simulations.seeds.run import play
         pytest.param(740070, id="a partition heals, and the side that waits is about to yield"),
         pytest.param(740071, id="a line proves slow, and a shorter context is on a disk"),
         pytest.param(740093, id="a device with all weights is back while a faster site has fetched a few"),
+        pytest.param(740100, id="a successor's call is quicker than the gossip of its claim"),
         pytest.param(740105, id="a successor wakes, and only its own site accepts its claim"),
         pytest.param(740107, id="the longest context that is left needs a transfer"),
+        pytest.param(740142, id="the standbys of a stage of shards are on another continent"),
+        pytest.param(740152, id="another job takes the memory of a fallback plan"),
     ],
 )
 def test_the_oracle_finds_nothing_when(seed):

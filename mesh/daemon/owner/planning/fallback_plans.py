@@ -32,7 +32,7 @@ from topology.weights.disks import Disks
 logger = logging.getLogger(__name__)
 
 #: A fallback plan that is no longer usable is made again after this time if free memory or disk space has changed, and
-#: at once if the sites or their paths have. A job without a plan, or with a goal, waits only the shorter time.
+#: at once if the sites or their paths have. A job without a plan that fits, or with a goal, waits the shorter time.
 AGAIN_S, SOON_S = 30.0, 4.0
 
 
@@ -96,7 +96,7 @@ class FallbackPlans:
         rivals = [each for job in self._planning.rival_fallbacks() for each in job if need.loss.hits(each.lost)]
         sites = set(memory[0]), snapshot.preliminary, cut, need.takers, rivals, self._ring.counter
         former_sites, former_memory, planned_at = memo.planned or (None, None, now)
-        again_s = AGAIN_S if need.loss in self._plans and not need.is_for_goal else SOON_S
+        again_s = AGAIN_S if known and not need.is_for_goal else SOON_S
         if sites == former_sites and (memory == former_memory or now < planned_at + again_s):
             return
         memo.planned = sites, memory, now
