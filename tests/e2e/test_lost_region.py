@@ -77,10 +77,16 @@ def test_a_job_with_two_rings_answers_through_a_rolling_upgrade(tiny, order):
                     answers.append(job.generate(prompt, **options).token_ids)
                 return answers
 
+            def is_redundant(upgraded):
+                rings = ring_sites(job)
+                if job.owner in upgraded:  # an owner of the release before may put both rings at one site, for good
+                    rings = set(rings)
+                return len(rings) == 2 and len(job.successors) == 2
+
             answers = threads.submit(keep_asking)
             try:
-                for site in order:
-                    until(lambda: len(set(ring_sites(job))) == 2 and len(job.refresh().successors) == 2)
+                for index, site in enumerate(order):
+                    until(partial(is_redundant, order[:index]))
                     fleet.leave(site)
                     until(lambda site=site: job.refresh().state == "ready" and job.refresh().owner != site)
                     fleet.upgrade(site)
