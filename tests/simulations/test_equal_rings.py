@@ -50,6 +50,31 @@ def test_the_answers_of_all_rings_go_on_from_their_caches_at_a_successor(how):
         assert sum(recovery.replayed for recovery in recoveries) < len(PROMPT)
 
 
+def test_a_site_that_has_never_called_the_owner_waits_for_its_successor():
+    with running("abcd", GIB) as mesh:
+        job = two_rings(mesh, "bcd")
+        mesh.wait(5)
+        (stranger,) = set("bcd").difference(job.successors.sites)
+        mesh.stop("a")
+        assert mesh.answers(stranger, job) and mesh.served().owner != "a"
+
+
+@pytest.mark.parametrize("later_s", [0.0, 0.1, 0.3, 0.6, 1.0, 3.0])
+def test_the_second_successor_goes_on_if_the_first_is_lost_just_after_it_has_taken_over(later_s):
+    with running("abcd", GIB) as mesh:
+        job = two_rings(mesh, "bcd")
+        mesh.wait(5)
+        first = job.successors.sites[0]
+        survivor = min(job.sites - {first})
+        before = workers(mesh, survivor)
+        mesh.stop("a")
+        mesh.until(lambda: job.id in mesh.sites[first].registry)
+        mesh.wait(later_s)
+        mesh.stop(first)
+        assert mesh.answers(survivor, job) and workers(mesh, survivor) == before
+        assert mesh.served().owner != first
+
+
 def test_a_successor_knows_which_ring_has_the_prefix_of_a_chat():
     with running("abcd", GIB) as mesh:
         job = two_rings(mesh, "bcd")

@@ -41,10 +41,10 @@ class Takeovers:
         """Make the caller the owner of a job whose previous owner is lost.
 
         Raises NotAllowed if that owner did not appoint the caller, JobNotFound if the job is unknown here, and
-        RequestError if another successor has taken over or the previous owner still looks alive from here.
+        RequestError if the previous owner, or another successor that has taken over, still looks alive from here.
         """
         try:
-            former = Appointment.read(request.appointment).owner
+            former, successors, *_ = Appointment.read(request.appointment)
         except ValueError as error:
             raise RequestError(f"the appointment is {error}") from None
         owner = request.epoch.owner
@@ -56,6 +56,9 @@ class Takeovers:
         # A live owner is also unsubscribed between two epochs.
         if job.epoch[1] == former and (job.listeners or request.only_silent) and await self._responds(former):
             raise RequestError(f"job {request.job}: {former} is not lost, it listens to {self._site}")
+        # The sites of a region seldom fail in the same instant, so an earlier successor may have claimed the workers.
+        if (heir := job.epoch[1]) != owner and heir in successors and not await self._responds(heir):
+            former = heir
         if (job := self._jobs.inherit(request.job, former, owner)) is not None:
             for listener in job.listeners:
                 listener.close()  # the former owner's subscription; that owner may merely be unreachable

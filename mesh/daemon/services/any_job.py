@@ -36,7 +36,7 @@ from mesh.daemon.owner.succession.claims import claim_of
 from mesh.daemon.owner.verification import verify
 from mesh.daemon.services.search import LOST, KnownOwner, NotForwarded, OwnerSearch
 from mesh.daemon.trust.guard import Caller, user_of
-from mesh.errors import MeshError, PeerBusy
+from mesh.errors import MeshError, PeerBusy, PeerUnreachable
 from mesh.names.entries import JobLocation
 from mesh.names.fingerprint import Fingerprint
 from mesh.protocol.job_states import JobState
@@ -271,7 +271,11 @@ class AnyJob:
             raise ConnectionLost(f"{site}, which owned job {job}, is lost, and no other site goes on with it yet")
         if self._has_identity and caller.through:  # the credential counts only from the site that the user called
             raise NotForwarded(f"job {job} is at {site} now")
-        await self._view.remote(site).check_place()
+        remote = self._view.remote(site)
+        try:
+            await remote.check_place()
+        except PeerUnreachable as error:  # this may be the first call to an owner that gossip has not given up yet
+            raise ConnectionLost(str(error)) from error
         credentials = self._forwarding_credentials(site, caller, credential)
         return Connection(self._view.address(site), credentials, pings, rtt_s=self._view.round_trip_s(site))
 

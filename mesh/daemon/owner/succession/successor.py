@@ -7,6 +7,9 @@ its owner is lost.
 A successor that only lost its own connection finds the workers in use, and follows again. One that reaches nobody
 cannot tell whether it is cut off or the last survivor. It takes over provisionally: it serves, but yields to any owner
 that it meets. An owner that was cut off or asleep becomes provisional too.
+
+The successor that takes over is the *heir*. It may be lost a moment later, before any site has its record, as when a
+region goes down. So the other successor keeps the former owner's record for a while, and then takes over with that.
 """
 
 from __future__ import annotations
@@ -53,6 +56,8 @@ SILENT_S: Final = 3.0
 ANSWER_S: Final = 1.5
 #: How long the first successor may take to publish that the job is its own, before the next one tries.
 EARLIER_S: Final = 5.0
+#: Within this time an heir has sent its record to its own successors, or gossip has found it lost.
+HEIR_S: Final = 15.0
 #: Within this time a peer notices that the lost owner has stopped listening.
 RELEASED_S: Final = 1.0
 #: Successors preload a job's tokenizer after following the job for this long. Shorter jobs are not worth that.
@@ -122,9 +127,10 @@ class Successor:
         self._follow_at = follow
         self._adopt = adopt
         self._refuses = refuses
-        self._scopes: dict[tuple[str, str], trio.CancelScope] = {}
-        #: By job taken over: the lost owner's last epoch. Its claims up to that one may be stale.
-        self._taken: dict[str, tuple[int, str]] = {}
+        #: By the job's id and its owner.
+        self._followed: dict[tuple[str, str], _FollowedJob] = {}
+        #: By job taken over, and by lost site: the counter of the last epoch up to which its claims may be stale.
+        self._taken: dict[str, dict[str, float]] = {}
         #: The jobs whose former owner is being asked whether it still has them.
         self._asking: set[str] = set()
         #: When this site last knew of no other live one, or took a job over provisionally.
@@ -218,17 +224,14 @@ class Successor:
                     logger.warning("job %s: %s has taken it over", job, owner)
                     self._registry.give_up(job, owner)
                     self._on_yield(job)
-            elif self._site in entry.successors and (job, owner) not in self._scopes:
-                scope = self._scopes[job, owner] = trio.CancelScope()
-                nursery.start_soon(self._follow_job, _FollowedJob(job, owner, entry), scope)
+            elif self._site in entry.successors and (job, owner) not in self._followed:
+                followed = self._followed[job, owner] = _FollowedJob(job, owner, entry)
+                nursery.start_soon(self._follow_job, followed)
 
     def _is_stale_claim(self, job: str, claim: Claim) -> bool:
-        """Whether a claim to own a job is an outdated gossip entry of the lost owner, from before this site
-        took over.
-        """
-        counter, owner = self._taken.get(job, (0, ""))
+        """Whether a claim may be an outdated gossip entry of a site that was lost when this site took the job over."""
         (_, (claimed, site)) = claim
-        return site == owner and claimed <= counter
+        return claimed <= self._taken.get(job, {}).get(site, -1)
 
     async def _ask_former_owner(self, job: str, owner: str, nursery: trio.Nursery) -> None:
         """Let the claim of an owner that seemed lost count again, if it still sends the job's record.
@@ -245,32 +248,31 @@ class Successor:
         await trio.sleep(REFRESHED_S)
         self._asking.discard(job)
         if has_job:
-            self._taken.pop(job, None)
+            self._taken.get(job, {}).pop(owner, None)
         self.reconcile(nursery)
 
     def lost(self, site: str) -> None:
         """Stop reading job records from a site that is dead or has restarted, even if the connections look open."""
-        for (_, owner), scope in self._scopes.items():
-            if owner == site:
-                scope.cancel()
+        for followed in self._followed.values():
+            if followed.owner == site:
+                followed.scope.cancel()
 
-    async def _follow_job(self, followed: _FollowedJob, scope: trio.CancelScope) -> None:
+    async def _follow_job(self, followed: _FollowedJob) -> None:
         """Keep a copy of one job's state as its successor, until the job has ended or has another owner."""
-        key = (followed.id, followed.owner)
         try:
             while True:
-                with scope:
+                with followed.scope:
                     if await self._follow_once(followed):
                         return
                 resubscribes, followed.resubscribes = followed.resubscribes and not followed.is_handed_over, False
                 if followed.job is None or not (resubscribes or await self._handle_lost_record(followed)):
                     return
                 # Only now: news of a restart that came meanwhile must not end the call that asks the new peer.
-                scope = self._scopes[key] = trio.CancelScope()
+                followed.scope = trio.CancelScope()
         except Exception:
             logger.exception("job %s of %s is not followed any more", followed.id, followed.owner)
         finally:
-            del self._scopes[key]
+            del self._followed[followed.id, followed.owner]
             self._unmark_orphan(followed)
 
     def _mark_orphan(self, followed: _FollowedJob) -> None:
@@ -346,7 +348,7 @@ class Successor:
         if followed.is_preparing:
             await self._find_model(followed)
             followed.resubscribes = True  # so that the owner learns what has changed
-            self._scopes[followed.id, followed.owner].cancel()
+            followed.scope.cancel()
             return
         await trio.sleep(SETTLED_S)
         try:
@@ -397,13 +399,20 @@ class Successor:
         successors, earlier_until = followed.job.record.successors, trio.current_time() + EARLIER_S
         earlier = tuple(takewhile(self._site.__ne__, successors))
         while self._may_take(followed.id):
+            heir = self._owner_of(followed.id)
+            if heir is not None and heir in successors and not await self._outlives_heir(followed, heir):
+                return False
             too_late = trio.current_time() >= earlier_until
             lost = {site for site in earlier if too_late or await self._is_lost(site, followed)}
             is_sure = followed.is_handed_over or await self._has_no_peer(followed.owner)
             is_gone = is_sure or not self._view.alive(followed.owner)
             if is_gone or self._is_silent(followed):
                 lost.add(followed.owner)
-            current_owner = self._jobs().get(followed.id, (None, {}))[0]
+            current_owner = self._owner_of(followed.id)
+            if current_owner != heir:
+                continue
+            if heir in successors:
+                current_owner = None
             match judge(self._site, successors, owner=followed.owner, current_owner=current_owner, lost=lost):
                 case SuccessionVerdict.FOLLOW:
                     await trio.sleep(RETRY_S)
@@ -432,6 +441,30 @@ class Successor:
                         return True
             await trio.sleep(RETRY_S)
         return False
+
+    def _owner_of(self, job: str) -> str | None:
+        return self._jobs().get(job, (None, None))[0]
+
+    async def _outlives_heir(self, followed: _FollowedJob, heir: str) -> bool:
+        """Wait while the job's `heir` is new. Returns whether it was lost, and no site goes on with its record."""
+
+        def is_needed() -> bool:
+            newer = self._followed.get((followed.id, heir))
+            is_unclaimed = self._owner_of(followed.id) in (None, followed.owner, heir)
+            return is_unclaimed and not (newer and newer.job) and self._may_take(followed.id)
+
+        self._unmark_orphan(followed)
+        until, others = trio.current_time() + HEIR_S, set[str]()
+        while is_needed() and self._view.alive(heir):
+            if trio.current_time() > until:
+                return False
+            if (published := self._jobs().get(followed.id)) is not None and published[0] == heir:
+                others = set(published[1].successors) - {self._site}
+            await trio.sleep(RETRY_S)
+        with trio.move_on_after(EARLIER_S):  # the heir's other successors may have its record
+            while is_needed() and any(map(self._view.alive, others)):  # noqa: ASYNC110 - the view has no events
+                await trio.sleep(RETRY_S)
+        return is_needed()
 
     def _may_take(self, job: str) -> bool:
         """Whether a job has neither ended for good nor come here meanwhile: a site may follow two of its owners."""
@@ -498,8 +531,10 @@ class Successor:
         record = replace(record, offer=followed.offer, appointments=shortened(record.appointments, self._site))
         if provisional := provisional and not record.workload:  # a training that yields loses its rounds
             self._alone_at = now
-        self._taken = {taken: epoch for taken, epoch in self._taken.items() if taken in self._registry}
-        self._taken[record.id] = record.counter, followed.owner
+        self._taken = {taken: sites for taken, sites in self._taken.items() if taken in self._registry}
+        # An earlier successor may have published a claim just before it was lost, while gossip still counts it alive.
+        passed_over = filter(self._view.alive, takewhile(self._site.__ne__, record.successors))
+        self._taken[record.id] = {**dict.fromkeys(passed_over, math.inf), followed.owner: record.counter}
 
         async def found(model: str) -> ModelInfo:
             assert info is not None, "a job that serves has a model"
@@ -585,6 +620,8 @@ class _FollowedJob:
         #: The owner's gossip entry that appointed this site.
         self.entry = entry
         self.owner = owner
+        #: Cancels the present subscription to the record.
+        self.scope = trio.CancelScope()
         self.record = RecordCopy()
         self.job: RecordedJob | None = None
         self.info: ModelInfo | None = None
