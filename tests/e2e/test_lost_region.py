@@ -79,9 +79,9 @@ def test_a_job_with_two_rings_answers_through_a_rolling_upgrade(tiny, order):
 
             def is_redundant(upgraded):
                 rings = ring_sites(job)
-                if job.owner in upgraded:  # an owner of the release before may put both rings at one site, for good
+                if job.refresh().owner in upgraded:  # an earlier release may put both rings at one site, for good
                     rings = set(rings)
-                return len(rings) == 2 and len(job.successors) == 2
+                return len(rings) == 2 and len(job.refresh().successors) == 2
 
             answers = threads.submit(keep_asking)
             try:
