@@ -13,7 +13,7 @@ import pytest
 import mesh
 from simulations.drills.earlier import PREVIOUS_RELEASE, MixedFleet, earlier_command
 from simulations.processes import Fleet, SiteSpec, wait_converged
-from tests.support.e2e.friends import WAIT_S, until
+from tests.support.e2e.friends import WAIT_S, until, until_answer
 from tests.support.e2e.history import in_history
 from tests.support.paths import SMOLLM
 
@@ -77,16 +77,17 @@ def test_a_job_with_two_rings_answers_through_a_rolling_upgrade(tiny, order):
                     answers.append(job.generate(prompt, **options).token_ids)
                 return answers
 
-            def is_redundant(upgraded):
-                rings = ring_sites(job)
-                if job.refresh().owner in upgraded:  # an earlier release may put both rings at one site, for good
-                    rings = set(rings)
-                return len(rings) == 2 and len(job.refresh().successors) == 2
+            def redundancy(upgraded):
+                status, rings = job.refresh(), ring_sites(job)
+                if status.owner in upgraded:
+                    return {"rings": len(set(rings)), "has its successors": len(status.successors) == 2}
+                # Release 0.5 may keep both rings at one site, and may overlook a site that returns from a drain.
+                return {"rings": len(rings), "has its successors": bool(status.successors)}
 
             answers = threads.submit(keep_asking)
             try:
                 for index, site in enumerate(order):
-                    until(partial(is_redundant, order[:index]))
+                    until_answer({"rings": 2, "has its successors": True}, partial(redundancy, order[:index]))
                     fleet.leave(site)
                     until(lambda site=site: job.refresh().state == "ready" and job.refresh().owner != site)
                     fleet.upgrade(site)
