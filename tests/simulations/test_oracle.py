@@ -39,6 +39,7 @@ from simulations.seeds.run import play
         pytest.param(740107, id="the longest context that is left needs a transfer"),
         pytest.param(740142, id="the standbys of a stage of shards are on another continent"),
         pytest.param(740152, id="another job takes the memory of a fallback plan"),
+        pytest.param(750027, id="a site is back with an empty disk, and another downloads faster"),
     ],
 )
 def test_the_oracle_finds_nothing_when(seed):

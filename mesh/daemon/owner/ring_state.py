@@ -233,8 +233,8 @@ class RingState(Lifecycle):
         if receiving := {each.site for each in progress.steps if each.step == "receiving" and each.done_bytes}:
             self.fetched_in = self.counter
             stages = () if self.plan is None else self.plan.stages
-            lacking = [each for each in stages if any(shard.site in receiving for shard in each.shards)]
-            self.on_disk = tuple(each for each in self.on_disk if each not in lacking)
+            lacking = [_weights_of(each) for each in stages if any(shard.site in receiving for shard in each.shards)]
+            self.on_disk = tuple(each for each in self.on_disk if _weights_of(each) not in lacking)
         super().set_progress(progress)
 
     @contextmanager
@@ -492,3 +492,8 @@ class RingSet(Lifecycle):
 def wire_epoch(epoch: tuple[int, str]) -> peer_pb2.Epoch:
     """The epoch as a protobuf message."""
     return peer_pb2.Epoch(counter=epoch[0], owner=epoch[1])
+
+
+def _weights_of(stage: Stage) -> tuple[int, int, set[str]]:
+    """A stage's layers and sites. Stages that differ only in their devices or KV caches read the same files."""
+    return stage.start, stage.end, {shard.site for shard in stage.shards}
