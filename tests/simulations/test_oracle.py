@@ -40,6 +40,7 @@ from simulations.seeds.run import play
         pytest.param(740142, id="the standbys of a stage of shards are on another continent"),
         pytest.param(740152, id="another job takes the memory of a fallback plan"),
         pytest.param(750027, id="a site is back with an empty disk, and another downloads faster"),
+        pytest.param(750056, id="the dead device of a standby is faster than the ring's"),
     ],
 )
 def test_the_oracle_finds_nothing_when(seed):

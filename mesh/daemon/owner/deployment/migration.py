@@ -98,7 +98,7 @@ async def prepare_migration(
             for rank, shard in enumerate(stage.workers):
                 if shard.key in new:
                     loading.start_soon(load, Standby(shard.site, shard.device, number, rank, shard.memory_bytes))
-    if not must and any(device_of(key) not in plan.memory_bytes for key in late):
+    if not must and set(map(device_of, late)) - {device_of(shard.key) for shard in plan.shards}:
         return Migration(plan)
     caught_up = await _catch_up(present, coming, addresses, new.difference(late))
     ready = [stage.rank0.key for stage in beside_it.stages if not any(shard.key in late for shard in stage.shards)]

@@ -274,6 +274,7 @@ class Moves:
             streams = planned_streams(plan.objective, pace, is_slow=bool(self._ring.speed.line))
             terms = MoveTerms(margin(pace), streams, idle=cause == _FREE)
         shunned = frozenset[str]().union(*self._shunned()).difference(plan.needed_bytes)
+        shunned |= set(map(device_of, self._ring.standbys.failed)) - devices_of(plan)
         return await self._planning.elsewhere(info, must=False, terms=terms, shunned=shunned)
 
     async def _off_drained_sites(self, info: ModelInfo, plan: Plan) -> Plan:
