@@ -41,6 +41,7 @@ from simulations.seeds.run import play
         pytest.param(740152, id="another job takes the memory of a fallback plan"),
         pytest.param(750027, id="a site is back with an empty disk, and another downloads faster"),
         pytest.param(750056, id="the dead device of a standby is faster than the ring's"),
+        pytest.param(750061, id="a goal is met only with the standby where the best ring would be"),
     ],
 )
 def test_the_oracle_finds_nothing_when(seed):

@@ -181,10 +181,23 @@ class Provision:
         for domain in domains[:_OTHER_RINGS]:
             inside = without_devices(room, devices_outside(room, domain.sites))
             for mesh in (inside, before_loss(room, domain)) if len(domains) > 1 else (before_loss(room, domain),):
-                with suppress(NoFeasiblePlan):
-                    found.append(self._spread(room, self.search(mesh, asked, None, Effort.TRIAL)))
+                if (plan := self._base_on(mesh, room)) is not None:
+                    found.append(plan)
         others = {plan.index: plan for plan in found if plan.index != best.index}
         yield from map(reasons.as_second_choice, sorted(others.values(), key=lambda plan: plan.predicted.request_ms))
+
+    def _base_on(self, mesh: Snapshot, room: Snapshot) -> Plan | None:
+        """The best plan on a part of the mesh, or None. The standbys of a lone ring may be anywhere in `room`."""
+        asked = self.asked
+        with suppress(NoFeasiblePlan):
+            return self._spread(room, self.search(mesh, asked, None, Effort.TRIAL))
+        if asked.standbys:
+            with suppress(NoFeasiblePlan):
+                bare = self.search(mesh, replace(asked, standbys=0, mirror=False), None, Effort.TRIAL)
+                plan = None if bare.replicas else self._with_standbys(room, bare, asked)
+                if plan is not None and len(plan.standbys) == asked.standbys and not rules.exceeded_limit(asked, plan):
+                    return plan
+        return None
 
     def _by_eviction(self, snapshot: Snapshot, base: Plan) -> Verdict | None:
         """The cheapest means in the memory of the jobs that may be evicted (rule 6). It evicts those in its way."""
