@@ -180,9 +180,8 @@ class Provision:
         domains = self._placer.domains(room, SITE if asked.survive == DEVICE else asked.survive, best)
         for domain in domains[:_OTHER_RINGS]:
             inside = without_devices(room, devices_outside(room, domain.sites))
-            for mesh in (inside, before_loss(room, domain)) if len(domains) > 1 else (before_loss(room, domain),):
-                if (plan := self._base_on(mesh, room)) is not None:
-                    found.append(plan)
+            meshes = (inside, before_loss(room, domain)) if len(domains) > 1 else (before_loss(room, domain),)
+            found.extend(filter(None, (self._base_on(mesh, room) for mesh in meshes)))
         others = {plan.index: plan for plan in found if plan.index != best.index}
         yield from map(reasons.as_second_choice, sorted(others.values(), key=lambda plan: plan.predicted.request_ms))
 
