@@ -65,6 +65,14 @@ async def test_a_black_hole_is_told_from_a_busy_site_and_a_lost_one(autojump_clo
     assert await drops_large_packets(trial) is verdict
 
 
+async def test_a_path_that_comes_back_during_its_test_is_no_black_hole(autojump_clock):
+    async def trial(segment_bytes):
+        await trio.sleep(math.inf if trio.current_time() < 1 else 0.1)
+        return True
+
+    assert await drops_large_packets(trial) is False
+
+
 @pytest.mark.parametrize(
     ("member", "advertised", "is_beside"),
     [

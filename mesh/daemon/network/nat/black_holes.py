@@ -1,7 +1,7 @@
 """Finds paths that drop large packets silently (MTU black holes, RFC 2923), and makes the switch send smaller ones.
 
 Handshakes and pings pass such a path, so it looks sound until the first long message hangs. The test is a long message
-on two new connections, of which one has small segments. Only if that one alone gets through is the path a black hole.
+on new connections, of which one has small segments. Only if that one alone gets through is the path a black hole.
 """
 
 from __future__ import annotations
@@ -48,10 +48,17 @@ async def drops_large_packets(trial: Trial) -> bool | None:
     """Test a path. None if that shows nothing, because the other end is gone."""
     verdict = None
 
+    async def with_large_segments_again() -> None:
+        nonlocal verdict
+        if await trial(0):
+            verdict = False
+            nursery.cancel_scope.cancel()
+
     async def with_small_segments() -> None:
         nonlocal verdict
         await trio.sleep(PATIENCE_S)
         if await trial(SMALL_SEGMENT_BYTES):
+            nursery.start_soon(with_large_segments_again)  # the first may have begun while the path was down
             await trio.sleep(PATIENCE_S)  # an end that was only busy answers both now
             verdict = True
         nursery.cancel_scope.cancel()
