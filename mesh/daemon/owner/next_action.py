@@ -145,7 +145,7 @@ def next_action(outcome: EpochOutcome, epoch: EndedEpoch) -> NextAction:
             only_the_path = epoch.spec.move is not None and not sites
             # Other jobs have lost the same race for memory, and are not to try again at the same time.
             jitter_s = turn_s(epoch.job, epoch.counter) if isinstance(shard.error, PlanError) else 0.0
-            spec = EpochSpec(epoch.plan if only_the_path else None)
+            spec = EpochSpec(epoch.plan if only_the_path or epoch.verdict.keeps_plan else None)
             return Recover(spec, outcome.reason, epoch.verdict.pause_s + jitter_s)
         case _:
             assert_never(outcome)

@@ -40,6 +40,8 @@ class LossVerdict:
     pause_s: float = 0.0
     #: The error with which the job gives up, if it does.
     fatal: MeshError | None = None
+    #: Whether the same plan gets another try, because a host only obeyed another epoch. A rival's claim may soon fail.
+    keeps_plan: bool = False
 
 
 class RingLosses:
@@ -99,7 +101,8 @@ class RingLosses:
         if self._setbacks.exhausted:
             broke = f"its ring broke {self._setbacks.count} times in a row, each time within {SOUND_S:.0f} s"
             return LossVerdict(fatal=JobFailed(f"{broke}; last: {loss.reason}"))
-        return LossVerdict(pause_s)
+        was_fenced = isinstance(loss, DeployFailure) and not loss.sites and is_fenced(loss.shard.error)
+        return LossVerdict(pause_s, keeps_plan=was_fenced and self._failures <= MAX_REFUSALS)
 
     def note_wait(self) -> None:
         """Reset the failure counts, because the job now waits for memory or for weights."""
