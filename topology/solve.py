@@ -270,6 +270,8 @@ def _search(
     if requested.replicas != 1:
         return _requested_replicas(request, network, requested, max_work), SearchOutcome(None, None, False)
     search = request.search(network, requested, max_work)
+    if request.is_spare and search.is_hopeless:  # nobody reads the refusal, which takes seconds to find by search
+        return None, SearchOutcome(None, None, False)
     outcome = search.run()
     if spent is not None:
         spent.append(search.assembler.work)

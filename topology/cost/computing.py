@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Final
 
@@ -63,6 +64,12 @@ def prefill_s(
     operations = attention_operations(model, kv_heads, count, tokens)
     operations += 2 * mlp_read_bytes(model, columns) / model.weight_bytes * tokens
     return max(operations / node.flops, weights / node.speed)
+
+
+def least_prefill_s(model: ModelSpec, nodes: Sequence[Node], tokens: int) -> float:
+    """A lower bound on the seconds in which these devices prefill `tokens`: all multiply weights at the same time."""
+    operations = 2 * model.layers * model.read_bytes / model.weight_bytes * tokens
+    return operations / sum(node.flops for node in nodes) if nodes else math.inf
 
 
 def attention_operations(model: ModelSpec, kv_heads: int, heads: int, tokens: int) -> float:

@@ -14,6 +14,7 @@ from functools import cached_property
 from typing import Final
 
 from topology.constraints import Constraints
+from topology.cost.computing import least_prefill_s
 from topology.model import ModelSpec
 from topology.network.network_model import NetworkModel
 from topology.search.blocks import Block, SiteBlocks
@@ -99,6 +100,14 @@ class SiteSearch:
         if like is not None:
             self.assembler.share(like.assembler)
         self._blocks: SiteBlocks = like._blocks if like else SiteBlocks(self.assembler, strategy, large=self.large)
+
+    @property
+    def is_hopeless(self) -> bool:
+        """Whether all devices together, with free links, would still miss the constraint `max_first_token_ms`."""
+        if (limit_ms := self.constraints.max_first_token_ms) is None:
+            return False
+        nodes = [node for nodes in self.network.nodes.values() for node in nodes]
+        return least_prefill_s(self.model, nodes, self.assembler.prompt.prompt_tokens) * 1e3 > limit_ms
 
     def run(self) -> SearchOutcome:
         """Solve exactly if that is affordable. Else search single sites, then pairs, and so on, as far as needed."""
