@@ -23,6 +23,8 @@ Rules:
    a plan that serves a minute sooner may be a tenth slower. After a loss, a *stopgap* may be any slower, if it would
    finish a typical request in a much shorter time, and 10 s sooner. The job fetches the faster plan's weights while the
    stopgap serves, so a job with `rebalance=false` takes none. A stopgap may also have less than the job's `context`.
+   The job keeps such a stopgap while the plan with the whole context would *crawl*: take ten times as long for a
+   typical request, as tensor parallelism across an ocean does. A long text would take hours there.
 3. After a loss, the replacement races the lost site's return, because an outage may be shorter than a transfer.
    - The survivors stay until the replacement's weights are on disk, unless another job or a task needs their memory.
    - If the replacement changes the survivors' layers and loads for 20 s or more, it first waits for the lost site: for
@@ -75,6 +77,8 @@ CLEAR_S: Final = 1.0
 _MUCH_FACTOR: Final = 1.6
 #: A stopgap has to save this much, because the job will move a second time (rule 2).
 _STOPGAP_S: Final = 10.0
+#: A plan crawls if a typical request takes so many times as long on it as on a stopgap (rule 2).
+_CRAWL_FACTOR: Final = 10.0
 #: Survivors wait for a lost site for this share of the time that they would load (rule 3).
 _PATIENCE_SHARE: Final = 0.1
 #: No site returns within the minimum, and a restart takes longer than the maximum.
@@ -128,6 +132,11 @@ def is_much_sooner(own_s: float, other_s: float) -> bool:
 def is_stopgap(own_s: float, other_s: float) -> bool:
     """Whether a plan that has answered in `own_s` is worth any speed of a plan that needs `other_s` (rule 2)."""
     return is_much_sooner(own_s, other_s) and own_s + _STOPGAP_S < other_s
+
+
+def crawls(request_ms: float, other_ms: float) -> bool:
+    """Whether a plan is too slow to be worth its longer context, by the time of a typical request; 0 is unknown."""
+    return request_ms > _CRAWL_FACTOR * other_ms > 0
 
 
 def goes_back(former_s: float, left_s: float, *, has_to_fetch: bool) -> bool:

@@ -51,6 +51,7 @@ from topology.search.draft_stages import is_shaped_by_drafts
 from topology.search.rings.objective import DEFAULT, goal_of
 from topology.snapshot import Snapshot
 from topology.survival.losses import shared_domains
+from topology.weights.rules import crawls
 
 logger = logging.getLogger(__name__)
 
@@ -176,7 +177,8 @@ class Moves:
                 self._goal = following, ring.counter + 1
                 return following, cause
             if cause == _LONGER:
-                if not following.displaces and self._lacks(following) <= self._lacks(plan):
+                is_too_slow = crawls(following.predicted.request_ms, plan.predicted.request_ms)
+                if not (following.displaces or is_too_slow) and self._lacks(following) <= self._lacks(plan):
                     return following, cause
                 continue
             if cause == _ALONE:  # its transfer has failed

@@ -69,7 +69,7 @@ from topology.snapshot import Device, Site, Snapshot
 from topology.survival.fallbacks import beside_fallbacks
 from topology.survival.losses import Loss, site_of, without_devices
 from topology.survival.rules import OPEN, RESTRICTED, WITHHELD, precedence, rings_asked
-from topology.weights.rules import is_stopgap
+from topology.weights.rules import crawls, is_stopgap
 
 logger = logging.getLogger(__name__)
 
@@ -724,7 +724,7 @@ class RingPlanner:
                     raise
 
     async def shortened_stopgap(self, info: ModelInfo, awaited: Plan) -> Plan | None:
-        """A plan with a shorter context that serves while the weights of `awaited` travel; None if there is none."""
+        """A plan with a shorter context for while `awaited` lacks its weights, or would crawl; else None."""
         snapshot = self._view.recent()
         if self._losses.exclusions() or (is_at_hand := self._stopgap_test(awaited, snapshot)) is None:
             return None
@@ -740,11 +740,14 @@ class RingPlanner:
             return None
         late = estimate(snapshot, ring, awaited)
 
+        def is_far_faster(plan: Plan | None) -> bool:
+            return plan is not None and crawls(awaited.predicted.request_ms, plan.predicted.request_ms)
+
         def is_at_hand(plan: Plan) -> bool:
             own = estimate(snapshot, ring, plan)
-            return not own.transfer.lacking_bytes and is_stopgap(own.wait_s, late.wait_s)
+            return not own.transfer.lacking_bytes and (is_stopgap(own.wait_s, late.wait_s) or is_far_faster(plan))
 
-        return is_at_hand if is_stopgap(0.0, late.transfer.seconds) else None
+        return is_at_hand if is_stopgap(0.0, late.transfer.seconds) or is_far_faster(ring.plan) else None
 
     async def _shortened(
         self, plan: Callable[..., Awaitable[Plan]], is_useful: Callable[[Plan], bool] = lambda plan: True
