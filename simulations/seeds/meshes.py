@@ -58,6 +58,8 @@ TWO_JOBS, HOMES, FURTHER_USERS = 1 / 3, 1 / 4, 1 / 6
 #: The share of jobs that get a goal, and its pauses, which call for mirrors, for memory, and for spare copies.
 GOALS: Final = 1 / 3
 _PAUSES_S: Final = (5, 20, 90)
+#: A goal has to be possible within this share of its pause, because peers plan with measured links, not the true ones.
+_SURE_PAUSE_SHARE: Final = 0.9
 #: The longest time for which the first fault lasts, and the share of the run that it has to itself.
 AIMED_S, AIMED_SHARE = 150.0, 2 / 3
 #: The longest prefill of a load's prompt on the first plan. Longer ones would queue up without any fault.
@@ -131,17 +133,23 @@ def _fitting(chance: random.Random, theme: str, names: Sequence[str]) -> tuple[_
 
 def _with_goals(chance: random.Random, document: _Entry, plans: list[Plan]) -> tuple[_Entry, list[Plan]]:
     """Give some jobs a goal, unless the jobs would no longer fit. Returns the document and the jobs' plans."""
-    for index, job in enumerate(document["jobs"]):
+    for index in range(len(document["jobs"])):
         if chance.random() >= GOALS:
             continue
-        goal = {"survive": chance.choice(LEVELS), "max_pause_s": chance.choice(_PAUSES_S)}
-        jobs = list(document["jobs"])
-        jobs[index] = job | {"constraints": job.get("constraints", {}) | goal}
-        scenario = build_scenario(document | {"jobs": jobs})
+        level, pause_s = chance.choice(LEVELS), chance.choice(_PAUSES_S)
         with suppress(PlanError):
-            plans = [planned.plan for planned in plan_jobs(scenario.snapshot, scenario.jobs)]
-            document = document | {"jobs": jobs}
+            _with_goal(document, index, level, _SURE_PAUSE_SHARE * pause_s)
+            document, plans = _with_goal(document, index, level, pause_s)
     return document, plans
+
+
+def _with_goal(document: _Entry, index: int, level: str, pause_s: float) -> tuple[_Entry, list[Plan]]:
+    """The document with a goal for one of its jobs, and the jobs' plans. Raises PlanError."""
+    jobs = list(document["jobs"])
+    goal = {"survive": level, "max_pause_s": pause_s}
+    jobs[index] = jobs[index] | {"constraints": jobs[index].get("constraints", {}) | goal}
+    scenario = build_scenario(document | {"jobs": jobs})
+    return document | {"jobs": jobs}, [planned.plan for planned in plan_jobs(scenario.snapshot, scenario.jobs)]
 
 
 def _has_other_shards(scenario: MeshScenario, plan: Plan) -> bool:
