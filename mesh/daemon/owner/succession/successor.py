@@ -66,6 +66,8 @@ SETTLED_S: Final = 3.0
 WARM_S: Final = 60.0
 #: A site that has not compared claims for this long, by its wall clock, was asleep.
 ASLEEP_S: Final = 3 * COMPARE_S
+#: A successor that has not looked after a job for this long was asleep or frozen, and its gossip is outdated.
+STALLED_S: Final = 8.0
 #: Sites that are lost within this time of each other are taken to have one cause: the line of this site.
 TOGETHER_S: Final = 60.0
 #: Within this time after two sites can talk again, gossip has brought each the other's present claim.
@@ -131,7 +133,7 @@ class Successor:
         self._followed: dict[tuple[str, str], _FollowedJob] = {}
         #: By job taken over, and by lost site: the counter of the last epoch up to which its claims may be stale.
         self._taken: dict[str, dict[str, float]] = {}
-        #: The jobs whose former owner is being asked whether it still has them.
+        #: The jobs for which the site with a better claim is being asked whether it still has them.
         self._asking: set[str] = set()
         #: When this site last knew of no other live one, or took a job over provisionally.
         self._alone_at = -math.inf
@@ -216,14 +218,12 @@ class Successor:
                 own = self._registry.get(job).job
                 if own.withdrawn:
                     continue  # the other site ends it as soon as it knows
-                if self._is_stale_claim(job, claim_of(owner, entry)):
-                    if job not in self._asking and (own.ended or own_claim(own) < claim_of(owner, entry)):
-                        self._asking.add(job)
-                        nursery.start_soon(self._ask_former_owner, job, owner, nursery)
-                elif own.ended or own_claim(own) < claim_of(owner, entry):
-                    logger.warning("job %s: %s has taken it over", job, owner)
-                    self._registry.give_up(job, owner)
-                    self._on_yield(job)
+                claim = claim_of(owner, entry)
+                if (own.ended or own.ownership.dormant) and not self._is_stale_claim(job, claim):
+                    self._yield_if_outranked(job, owner)
+                elif job not in self._asking and (own.ended or own_claim(own) < claim):
+                    self._asking.add(job)
+                    nursery.start_soon(self._check_claim, job, owner, claim, nursery)
             elif self._site in entry.successors and (job, owner) not in self._followed:
                 followed = self._followed[job, owner] = _FollowedJob(job, owner, entry)
                 nursery.start_soon(self._follow_job, followed)
@@ -233,23 +233,46 @@ class Successor:
         (_, (claimed, site)) = claim
         return claimed <= self._taken.get(job, {}).get(site, -1)
 
-    async def _ask_former_owner(self, job: str, owner: str, nursery: trio.Nursery) -> None:
-        """Let the claim of an owner that seemed lost count again, if it still sends the job's record.
+    async def _check_claim(self, job: str, rival: str, claim: Claim, nursery: trio.Nursery) -> None:
+        """Yield a job to a better claim, unless gossip is outdated and the `rival` no longer has the job.
+
+        The rival may have yielded to this site meanwhile. If this site yielded too, nobody would own the job.
+        """
+        is_stale, has_job = self._is_stale_claim(job, claim), await self._has_job(rival, job)
+        if is_stale or not has_job:
+            await trio.sleep(REFRESHED_S)
+        self._asking.discard(job)
+        if has_job:
+            self._taken.get(job, {}).pop(rival, None)
+        if has_job or (has_job is None and not is_stale):  # some pairs of sites hear of each other only by gossip
+            self._yield_if_outranked(job, rival)
+        self.reconcile(nursery)
+
+    async def _has_job(self, site: str, job: str) -> bool | None:
+        """Whether a site sends a job's record; None if it does not answer.
 
         A ping would not do: a peer that has restarted answers too, while gossip still has its former claim.
         """
-        has_job = False
-        with trio.move_on_after(max(SILENT_S, allowance_s(self._view.round_trip_s(owner)))), suppress(MeshError):
+        with trio.move_on_after(max(SILENT_S, allowance_s(self._view.round_trip_s(site)))), suppress(MeshError):
             try:
-                async with self._follow_at(owner, peer_pb2.FollowRequest(job=job, preparing=True)) as records:
-                    has_job = bool((await anext(records, peer_pb2.JobRecord())).job)
-            except NotAllowed:  # it has appointed other successors meanwhile
-                has_job = True
-        await trio.sleep(REFRESHED_S)
-        self._asking.discard(job)
-        if has_job:
-            self._taken.get(job, {}).pop(owner, None)
-        self.reconcile(nursery)
+                async with self._follow_at(site, peer_pb2.FollowRequest(job=job, preparing=True)) as records:
+                    first = await anext(records, None)
+                    return first is not None and not (first.ended or first.handed_over)
+            except NotAllowed:  # it has appointed other successors
+                return True
+            except JobNotFound:
+                return False
+        return None
+
+    def _yield_if_outranked(self, job: str, rival: str) -> None:
+        owner, entry = self._jobs().get(job, (None, None))
+        if owner != rival or entry is None or job not in self._registry:
+            return
+        own = self._registry.get(job).job
+        if not own.withdrawn and (own.ended or own_claim(own) < claim_of(rival, entry)):
+            logger.warning("job %s: %s has taken it over", job, rival)
+            self._registry.give_up(job, rival)
+            self._on_yield(job)
 
     def lost(self, site: str) -> None:
         """Stop reading job records from a site that is dead or has restarted, even if the connections look open."""
@@ -312,6 +335,7 @@ class Successor:
                     if delta is None:
                         break
                     followed.misses, followed.connection_broke, followed.received_at = 0, False, trio.current_time()
+                    followed.awake_at = self._wall()
                     if delta.ended:
                         return True
                     if delta.handed_over:
@@ -399,6 +423,10 @@ class Successor:
         successors, earlier_until = followed.job.record.successors, trio.current_time() + EARLIER_S
         earlier = tuple(takewhile(self._site.__ne__, successors))
         while self._may_take(followed.id):
+            before, followed.awake_at = followed.awake_at, self._wall()
+            if followed.awake_at > before + STALLED_S:  # another successor may have taken over long ago
+                await trio.sleep(REFRESHED_S)
+                earlier_until += REFRESHED_S
             heir = self._owner_of(followed.id)
             if heir is not None and heir in successors and not await self._outlives_heir(followed, heir):
                 return False
@@ -634,6 +662,8 @@ class _FollowedJob:
         #: The time of the owner's last message, and the number of failed subscriptions since.
         self.received_at = trio.current_time()
         self.misses = 0
+        #: When this site last looked after the job, by its wall clock, which also runs while the machine sleeps.
+        self.awake_at = math.inf
         #: Whether the connection to the owner broke.
         self.connection_broke = False
         #: The owner does not have the job any more, although it is still there.
