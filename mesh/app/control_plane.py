@@ -253,7 +253,7 @@ class ControlPlane:
             proves=proves,
             store_pause=self._store_pause,
         )
-        self.service.leases.owner_of = self.peer.owner_of
+        self.service.leases.owner_of, self.service.leases.has_claim = self.peer.owner_of, self.peer.has_claim
         self.power = self.view.sleepers = Power(
             config,
             gossip,

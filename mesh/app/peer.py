@@ -329,6 +329,10 @@ class Peer:
         lost = owned(self._gossip.lost_entries("jobs", PARKED_S), self._proves, lambda site: not alive(site)).get(job)
         return None if lost is None or job in self.withdrawn() else (lost[0], PublishedJob())
 
+    def has_claim(self, job: str, site: str) -> bool:
+        """Whether a site publishes a job and proves its right to it, whatever other sites claim."""
+        return job in owned({site: self._gossip.entry(site, "jobs")}, self._proves, lambda site: True)
+
     def all_jobs(self) -> list[tuple[str, PublishedJob]]:
         """Every job of the mesh that has not ended, with its gossip entry."""
         own = [(each.job.id, _published(each.job)) for each in self._registry if not each.job.ended]

@@ -41,6 +41,8 @@ class HostedJob:
     orphaned_at: float | None = None
     #: The epoch that the workers had when this site, as their owner, yielded the job.
     yielded_epoch: tuple[int, str] | None = None
+    #: Whether gossip has proved that the site which deployed the workers owned the job, although it did not create it.
+    is_proven: bool = False
     #: The slots whose workers are parked, and when the job last seemed to need them: see `mesh.daemon.host.leases`.
     parked: set[str] = field(default_factory=set)
     needed_at: float = -math.inf

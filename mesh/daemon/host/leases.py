@@ -18,7 +18,8 @@ Rules:
 4. The job's next epoch adopts the parked workers, under whichever site then proves to own the job.
 5. Parked workers end about five minutes after the subscription, which is enough for a router to restart. They stay
    longer while the job fetches weights for a replacement. They end sooner if the site is paused or drained, and 5 s
-   after the site was revoked or the job has gone on without them, with its whole context.
+   after the site was revoked. They end 15 s after the job has gone on without them, with its whole context: until then
+   it may choose them as its standbys or mirrors.
 
 Example: a site's line fails. After 5 s its workers are parked (rule 2). If the line is back after a minute and the job
 still waits, the next epoch adopts them, and loads nothing (rule 4). If the job serves elsewhere by then, they end
@@ -47,6 +48,8 @@ from mesh.protocol.job_states import ENDED, JobState
 LEASE_S: Final = 5.0
 #: Long enough for a router to restart.
 PARKED_S: Final = 300.0
+#: A ring plans its standbys and mirrors within so many leases after it serves again.
+_GONE_ON_LEASES: Final = 3
 #: Gossip brings a successor's claim within this time.
 HAND_OVER_S: Final = 2.0
 
@@ -60,12 +63,16 @@ class Leases:
         self._supervisor = supervisor
         #: Returns a job's proven owner and its gossip entry, by id. An owner out of reach has no state in its entry.
         self.owner_of: Callable[[str], tuple[str, PublishedJob] | None] = lambda job: None
+        #: Whether a site proves a claim to a job, by the job's id and the site. Another site's claim may be better.
+        self.has_claim: Callable[[str, str], bool] = lambda job, site: False
         self.lease_s = LEASE_S
         self.may_park = True
 
     async def enforce(self, job: HostedJob, nursery: trio.Nursery) -> None:
         """Apply the rules to one job. Call it each second."""
         now = trio.current_time()
+        if not self._is_genuine(job):  # a successor has deployed it, or an impostor
+            job.is_proven = self._owner_and_entry(job)[0] == job.first_owner
         is_racing = job.needed_at > -math.inf and bool(job.parked) and self._is_fetching(job)
         if job.orphaned_at is None:
             job.needed_at = now if is_racing else job.needed_at
@@ -79,8 +86,14 @@ class Leases:
             waits = (entry.waiting or entry.waking) and (entry.dormant or entry.epoch) >= job.epoch[0]
             if (waits or now - job.orphaned_at > self.lease_s) and job.parked != job.reserved_bytes.keys():
                 self._park(job, nursery)
-        elif now - max(job.orphaned_at, job.needed_at if self.may_park else -math.inf) > self.lease_s:
+        elif now - max(job.orphaned_at, job.needed_at if self.may_park else -math.inf) > self._grace_s(job):
             await self._supervisor.end_job(job, frozenset())
+
+    def _grace_s(self, job: HostedJob) -> float:
+        """How long workers stay once their job no longer needs them (rule 5)."""
+        _, entry = self._owner_and_entry(job)
+        has_gone_on = self.may_park and bool(job.parked) and entry is not None and entry.state == JobState.READY
+        return self.lease_s * (_GONE_ON_LEASES if has_gone_on else 1)
 
     def note_yield(self, job: str) -> None:
         """Record that this site has yielded a job to another owner, who may thus have its workers at once."""
@@ -103,12 +116,14 @@ class Leases:
     def _may_yet_inherit(self, request: OfJob) -> bool:
         """Whether another owner's workers of the ring are here, and the caller may be that owner's successor."""
         jobs = self._load.jobs
-        if jobs.find(request) is not None or not any(job.id == request.job and job.reserved_bytes for job in jobs):
+        others = [job for job in jobs if job.id == request.job and job.reserved_bytes]
+        if jobs.find(request) is not None or not others:
             return False
         if (known := self.owner_of(job_of_ring(request.job))) is None:
             return False
         owner, entry = known
-        return not entry.state or request.epoch.owner in (owner, *entry.successors)
+        is_parked = any(job.parked for job in others)  # in an outage, each side may have had owners of its own
+        return is_parked or not entry.state or request.epoch.owner in (owner, *entry.successors)
 
     def _hand_over(self, request: OfJob) -> None:
         """Do what `hand_over` can do now.
@@ -123,9 +138,9 @@ class Leases:
             is_yielded = job.yielded_epoch == job.epoch
             is_free = addressed is None or (addressed is job and bool(job.parked or is_yielded))
             is_abandoned = job.id == request.job and not job.listeners and is_free
-            if not (is_abandoned and self._is_genuine(job) and self._owner_and_entry(job)[0] == owner):
+            if not (is_abandoned and self._is_genuine(job) and self._may_have(job, owner)):
                 continue
-            idle = job.shards.keys() if is_yielded else job.parked
+            idle = job.shards.keys() if is_yielded or addressed is None else job.parked
             if job.reserved_bytes.keys() <= idle and any(job.shards[slot].epoch[0] >= counter for slot in idle):
                 job.forget_epoch()
                 for slot in idle:
@@ -134,9 +149,13 @@ class Leases:
                 self._load.jobs.inherit(job.id, job.epoch[1], owner)
                 return
 
+    def _may_have(self, job: HostedJob, site: str) -> bool:
+        """Whether a site owns the job of these workers. For parked ones any claim will do: it could evict them."""
+        return self._owner_and_entry(job)[0] == site or (bool(job.parked) and self.has_claim(job_of_ring(job.id), site))
+
     def _is_genuine(self, job: HostedJob) -> bool:
         """Whether the workers are surely those of the job with this id. Any site can deploy under any id."""
-        return job.first_owner == self._load.site or id_is_of(job_of_ring(job.id), job.first_owner)
+        return job.is_proven or job.first_owner == self._load.site or id_is_of(job_of_ring(job.id), job.first_owner)
 
     def _owner_and_entry(self, job: HostedJob) -> tuple[str, PublishedJob | None]:
         owner, entry = self.owner_of(job_of_ring(job.id)) or ("", None)
