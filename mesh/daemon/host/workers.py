@@ -303,10 +303,11 @@ class WorkerPool:
             worker.doubt()
 
     async def release(self, job: str, device: str) -> None:
-        """End a worker and wait until it is gone. No error if there is none."""
-        worker = self._find(job, device)
-        if worker is not None:
+        """End a worker and wait until it is gone, also if it is ending already. No error if there is none."""
+        if (worker := self._find(job, device)) is not None:
             await worker.end()
+        elif (ending := self._workers.get((job, device))) is not None:  # it has its memory until it has exited
+            await ending.gone.wait()
 
     def place(self, slot: str) -> BindAddress:
         """The bind address of a device's workers. Raises WorkerError if the device's machine is gone."""
