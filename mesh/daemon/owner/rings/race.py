@@ -81,10 +81,17 @@ class Race:
         self._planning = planning
         self._losses = losses
         self._wake = wake
+        #: The last plan that has lost a site while it loaded. Its workers may go on loading there.
+        self._interrupted: Plan | None = None
 
     def note_served(self, plan: Plan) -> None:
         """Record the plan that serves, here or at a former owner."""
         self._ring.home, self._ring.on_disk = plan, plan.stages
+        self._interrupted = None
+
+    def note_interrupted(self, plan: Plan) -> None:
+        """Record a plan that has lost a site while it loaded. It races the replacement like the former plan."""
+        self._interrupted = plan
 
     def keeps_workers(self, plan: Plan) -> bool:
         """Whether the former plan's workers stay at first: for a plan's transfer, or for a lost site's return."""
@@ -138,12 +145,14 @@ class Race:
         if is_first:
             return
         await trio.sleep(RETURN_S)  # a quick recovery is not to wait for a snapshot
-        away = set(home.sites) - (usable_sites(self._view.snapshot()) - self._losses.missed) - set(live.plan.sites)
+        present = (usable_sites(self._view.snapshot()) - self._losses.missed).union(live.plan.sites)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._look_for_better, live, info)
-            if away:
+            if away := set(home.sites) - present:
                 nursery.start_soon(self._wake_home, live, home, away)
-                await self._await_return(live, home, away)
+                nursery.start_soon(self._await_return, live, home, away)
+            if (other := self._interrupted) and other.stages != home.stages and (away := set(other.sites) - present):
+                nursery.start_soon(self._await_return, live, other, away)
 
     async def _await_return(self, live: LiveEpoch, home: Plan, away: set[str]) -> None:
         view, looked_at = self._view, 0.0
@@ -243,7 +252,7 @@ class Race:
         present = _shards((self._ring.parked_plan or live.plan).stages)
         kept = [
             stage
-            for stage in self._ring.on_disk
+            for stage in (home.stages if home is self._interrupted else self._ring.on_disk)
             if all(shard.site in away or (layers, shard) in present for layers, shard in _shards([stage]))
         ]
         without = [site for site in home.sites if not self._view.has_workers(site, self._ring.id)]

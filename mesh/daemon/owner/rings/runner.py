@@ -713,6 +713,8 @@ class RingRunner:
         )
         if self.waits.is_interrupted and has_progressed:
             self._losses.note_wait()  # an attempt that has fetched weights does not count as a failure
+        if loss.sites and self.ring.plan is not None:
+            self._race.note_interrupted(self.ring.plan)
         self.planning.note_deployment(loss.shard)
         self.ring.dials.clear()  # a site that could open connections before may not be able to any more
         if spec.move is not None and not loss.sites:

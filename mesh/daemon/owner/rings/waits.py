@@ -149,12 +149,12 @@ class RingWaits:
     ) -> EpochSpec:
         """Wait for capacity, and return the spec of the next epoch.
 
-        `is_outage` means that sites of the ring are away, as are those without a path to each other. If they all come
-        back, the former plan is tried first.
+        `is_outage` means that sites of the ring are away, as are those that are drained or have no path to each other.
+        If they all come back, the former plan is tried first.
         """
         if (spec := await self._after_outage()) is not None:  # it has ended while the planner looked for another way
             return spec
-        is_outage = is_outage or (isinstance(error, TopologyError) and error.lacks_paths) or self._is_cut_apart()
+        is_outage = is_outage or (isinstance(error, TopologyError) and error.lacks_paths) or self._is_out_of_use()
         self._is_in_outage = is_outage
         # In an outage of a site or a device the surviving workers stay, parked by their hosts. Otherwise other jobs may
         # need the memory more.
@@ -168,14 +168,18 @@ class RingWaits:
 
     async def _after_outage(self) -> EpochSpec | None:
         """The spec that tries the former plan, once, if its sites are back from an outage and reach each other."""
-        if self._ring.plan is None or not self._is_in_outage or self.shortage.away() or self._is_cut_apart():
+        if self._ring.plan is None or not self._is_in_outage or self.shortage.away() or self._is_out_of_use():
             return None
         self._is_in_outage = False
         return EpochSpec(await restored(self._ring, self._view, self._ring.plan))
 
-    def _is_cut_apart(self) -> bool:
-        plan = self._ring.plan
-        return plan is not None and not are_connected(self._view.snapshot(), plan.hops)
+    def _is_out_of_use(self) -> bool:
+        """Whether the ring's sites live, but are cut apart, or one of them is drained."""
+        if (plan := self._ring.plan) is None:
+            return False
+        snapshot = self._view.snapshot()
+        is_drained = any(site.drained and site.name in plan.sites for site in snapshot.sites)
+        return is_drained or not are_connected(snapshot, plan.hops)
 
     async def for_capacity(self, error: MeshError | TopologyError, pause_s: float = 0.0) -> None:
         """Wait until the mesh may have room for the ring again (`Shortage.wait`).
