@@ -25,6 +25,7 @@ from mesh.daemon.owner.planning.capacity import free_units
 from mesh.daemon.owner.planning.estimates import with_stores
 from mesh.daemon.owner.planning.fallback_plans import FallbackNeed, FallbackPlans
 from mesh.daemon.owner.planning.former import ring_index
+from mesh.daemon.owner.ring_state import RingState
 from mesh.daemon.owner.rings.context import JobContext
 from mesh.daemon.owner.rings.job_rings import JobRings
 from mesh.daemon.owner.rings.runner import RingRunner
@@ -281,7 +282,7 @@ class SurvivalWatch:
     async def _restore(self) -> None:
         """Give the job other means if its goal has been unmet for a while, and the mesh has room for some."""
         job, lead, now = self._job, self._rings.lead, trio.current_time()
-        is_settled = self._is_steady and all(ring.is_ready or ring.is_stuck for ring in job.rings)
+        is_settled = self._is_steady and all(ring.is_stuck or _is_loaded(ring) for ring in job.rings)
         if job.survival is None or job.survival.goal_met is not False or not (job.is_ready and is_settled):
             self._restores_at, self._restored_with = math.inf, None
             return
@@ -307,6 +308,12 @@ class SurvivalWatch:
         if restored is not None and sum(restored.needed_bytes.values()) <= limit_bytes:
             job.equip(restored.redundancy)
             self._context.control.on_change()
+
+
+def _is_loaded(ring: RingState) -> bool:
+    """Whether a ring serves, and none of its standbys is still loading. Other means would waste that work."""
+    standbys = ring.standbys.without_failed(ring.plan).standbys if ring.plan else ()
+    return ring.is_ready and all(each.key in ring.standbys.ready for each in standbys)
 
 
 def _remedy_for(loss: Loss, remedies: Mapping[Loss, _Remedy]) -> _Remedy:
