@@ -548,14 +548,7 @@ def workers_are_those_of_plans(simulation: CheckedRun) -> Iterator[str]:
         for each in simulation.floor.workers
         if isinstance(each.loop, ServingLoop)
     )
-    # Poison prompts go on after the faults, so with several rings there may be no moment at which none loads again.
-    loading = Counter(
-        (ring.id, each.key)
-        for ring in (ring for first in owned for ring in first.job.rings if first.job.is_ready)
-        if simulation.settings.poisons and ring.plan is not None and ring.is_placed and not ring.is_ready
-        for each in ring.plan.workers
-    )
-    yield from (f"job {job} has a worker at {name} that it does not use" for job, name in there - planned - loading)
+    yield from (f"job {job} has a worker at {name} that it does not use" for job, name in there - planned)
     yield from (f"job {job} has no worker at {name}" for job, name in planned - there)
 
 

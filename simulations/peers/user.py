@@ -155,9 +155,11 @@ class SimulatedUser:
         self._identities = identities
         self._network = identities.network
         self._chance = chance
-        self._poisons = poisons
+        self.poisons = poisons
         self._tokens = tokens
         self._job = ""
+        #: The constraints that it gives any job.
+        self._defaults: dict[str, Any] = {"concurrency": 4}
         #: The ids of all jobs that the user has had.
         self._jobs: set[str] = set()
         self._closing = trio.Event()
@@ -165,6 +167,7 @@ class SimulatedUser:
     def adopt(self, job: str) -> None:
         """Keep the job with this id running, which was submitted in the user's name."""
         self.wanted = self._job = job
+        self._defaults = {}  # a replacement has to fit where this job did
         self._jobs.add(job)
 
     def close(self) -> None:
@@ -224,9 +227,9 @@ class SimulatedUser:
         users = [*self.guests, MEMBERS] if self.guests and self.is_account else self.guests
         if self.constraints:
             with suppress(PlanError):
-                return await client.submit(self.model, "auto", {"concurrency": 4, **self.constraints}, users=users)
+                return await client.submit(self.model, "auto", {**self._defaults, **self.constraints}, users=users)
         try:
-            return await client.submit(self.model, "auto", {"concurrency": 4}, users=users)
+            return await client.submit(self.model, "auto", self._defaults, users=users)
         except PlanError as error:
             if self.submits_again and not self._jobs and "held now" in str(error):
                 await self._clean_up(client)  # a submission that got no reply may hold the memory
@@ -280,7 +283,7 @@ class SimulatedUser:
             prompt = [*earlier[: chance.randint(1, min(len(earlier), MAX_PREFIX))], *prompt[:8]]
         if self.long_prompts and chance.random() < LONG_PROMPTS:
             prompt += chance.choices(range(FIRST_TOKEN, VOCABULARY), k=chance.randrange(self.long_prompts))
-        poison = chance.choice((BREAKS, CRASHES, FAILS)) if self._poisons and chance.random() < 0.4 else 0
+        poison = chance.choice((BREAKS, CRASHES, FAILS)) if self.poisons and chance.random() < 0.4 else 0
         if poison:
             prompt.append(poison)
         asked = chance.randrange(3, self._tokens)

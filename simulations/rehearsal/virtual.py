@@ -302,10 +302,17 @@ class Simulation(SimulatedMesh, CheckedRun):
         if self.world.weights is not None:
             self.world.weights.skips_from_s = self.healed_s + TRAVELLING_S
             longer_s += TRAVELLING_S
-        if self._comes_good(HEALED, HEALING_S + 2 * longer_s):  # for the answers under way, and the next ones
+        within_s = HEALING_S + 2 * longer_s  # for the answers under way, and the next ones
+        self.after(within_s / 2, self._end_poison)
+        if self._comes_good(HEALED, within_s):
             for user in (*self.users, *self.accounts):
                 user.close()
             self._comes_good(AT_THE_END, LEAVING_S + longer_s)
+
+    def _end_poison(self) -> None:
+        """Let no more poison prompts come. Each costs three loads, so a run of them can fill any time."""
+        for user in self.users:
+            user.poisons = False
 
     def _end_with_sleepers(self) -> None:
         """Have open requests end, every user served if the budget allows it, and then every site sleep."""

@@ -95,14 +95,19 @@ class RunHistory:
         #: When a poison prompt last broke a ring.
         self.broken_s = -math.inf
         self._breaks = 0
+        #: When a worker last tried a failed device for the first time, and how many such devices there are.
+        self._found_broken_s, self._found_broken = -math.inf, 0
         self._clients = clients
         self._loaded: dict[SimulatedWorker, LoadedShard] = {}
+        self._workers: set[SimulatedWorker] = set()
 
     def look(self) -> None:
         """Record the present state."""
         mesh = self.mesh
         if (breaks := mesh.floor.breaks.total()) > self._breaks:
             self._breaks, self.broken_s = breaks, mesh.clock.now_s
+        if (found := len(mesh.floor.tried_broken)) > self._found_broken:
+            self._found_broken, self._found_broken_s = found, mesh.clock.now_s
         self.owned = [each.job for site in mesh.sites.values() for each in site.registry or () if _serves(each)]
         for job in self.owned:
             self._note_job(job)
@@ -132,6 +137,8 @@ class RunHistory:
             for job in (job for job in self.names if job in worker.job and job in self.jobs):
                 workers = self.loading if worker.reading_s and worker not in before else self._loaded
                 workers[worker] = LoadedShard(job, worker.device, assignment, mesh.sites[worker.site].starts)
+        known, self._workers = self._workers, set(mesh.floor.workers)
+        newcomers = [worker for worker in mesh.floor.workers if worker not in known]
         self.ended = [
             (at_s, shard)
             for at_s, shard in self.ended
@@ -142,12 +149,17 @@ class RunHistory:
         sound = {worker: shard for worker, shard in before.items() if worker.returncode != -signal.SIGSEGV}
         gone = ((min(now_s, worker.exited_s), shard) for worker, shard in sound.items() if worker not in self._loaded)
         self.ended += ((at_s, shard) for at_s, shard in gone if self._was_healthy(shard))
+        self.ended = [each for each in self.ended if now_s - each[0] > NOTICED_S or not _made_room(each[1], newcomers)]
 
     def _was_struck(self, job: str, since_s: float, shards: Sequence[LoadedShard]) -> bool:
-        """Whether a later fault or poison prompt has hit one of a job's `shards`, which nobody could foresee."""
+        """Whether a later fault or poison prompt has hit one of a job's `shards`, which nobody could foresee.
+
+        So it is with a device that has failed while it was idle, until a worker first tries it.
+        """
         sites = {site_of(shard.device) for shard in shards if shard.job == job}
         later = (each.fault for each in self.injector.history if each.began_s > since_s)
-        return self.broken_s > since_s or any(sites.intersection(fault.sites) for fault in later)
+        is_hit = max(self.broken_s, self._found_broken_s) > since_s
+        return is_hit or any(sites.intersection(fault.sites) for fault in later)
 
     def _was_evicted(self, ended: LoadedShard) -> bool:
         """Whether another job loads into the memory that a worker has left."""
@@ -170,6 +182,12 @@ class RunHistory:
     def clients_of(self, watched: WatchedJob) -> list[ClientLog]:
         """The clients of a job's loads."""
         return [client for client in self._clients if client.job == watched.job.id]
+
+
+def _made_room(ended: LoadedShard, newcomers: Sequence[SimulatedWorker]) -> bool:
+    """Whether a worker that has just started on the device of an ended one belongs to a training or another job."""
+    devices = {ended.device, *(f"{site_of(ended.device)}/{name}" for name in ended.assignment.members)}
+    return any(worker.device in devices and ended.job not in worker.job for worker in newcomers)
 
 
 def _serves(workload: object) -> bool:

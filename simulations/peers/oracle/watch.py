@@ -74,7 +74,9 @@ def _broken_promise(run: RunHistory, watched: WatchedJob) -> Iterator[Finding]:
     # The status names only its worst loss, so only that one can be too short.
     has_resumed = all(client.token_at_s > loss.began_s + NOTICED_S for client in clients)
     is_worst = fault.sites == (survival.site,) and loss.ended_s == math.inf
-    if is_worst and has_resumed and promised_s > _limit_s(now_s - loss.began_s):
+    # No promise counts on the memory of another job, which that job leaves only if it finds no place after the loss.
+    has_windfall = any(other is not watched and other.down_since_s < math.inf for other in run.jobs.values())
+    if is_worst and has_resumed and not has_windfall and promised_s > _limit_s(now_s - loss.began_s):
         yield Finding(PROMISE, f"{said}, it answered within {now_s - loss.began_s:.0f} s")
 
 

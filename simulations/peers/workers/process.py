@@ -64,6 +64,8 @@ class WorkerWorld:
     #: By `site/device`, the factor by which a device is slower than calibrated; and the devices that have failed.
     slowdowns: dict[str, float] = field(default_factory=dict)
     broken: set[str] = field(default_factory=set)
+    #: The failed devices that a worker has tried to load on. An idle device fails unnoticed.
+    tried_broken: set[str] = field(default_factory=set)
     #: The models that jobs may name.
     models: Sequence[ModelSpec] = (MODEL,)
     #: The rate at which a site's disk feeds all its workers together.

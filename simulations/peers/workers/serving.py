@@ -129,7 +129,8 @@ class ServingLoop(StepLoop):
         Layers that the `former` backend already has take no time. See `mesh.worker.backends.contract.Loader`.
         """
         self._worker.devices = (self._worker.device, *(f"{self._worker.site}/{name}" for name in assignment.members))
-        if any(device in self._worker.world.broken for device in self._worker.devices):
+        if broken := self._worker.world.broken.intersection(self._worker.devices):
+            self._worker.world.tried_broken |= broken
             raise WorkerError("the device does not answer")
         if assignment.start == assignment.end == 0 and self._worker.world.draft_model:
             return HashDraftBackend(self._worker, assignment)
