@@ -253,7 +253,8 @@ class ControlPlane:
             proves=proves,
             store_pause=self._store_pause,
         )
-        self.service.leases.owner_of, self.service.leases.has_claim = self.peer.owner_of, self.peer.has_claim
+        leases = self.service.leases
+        leases.owner_of, leases.has_claim, leases.alive = self.peer.owner_of, self.peer.has_claim, self.view.alive
         self.power = self.view.sleepers = Power(
             config,
             gossip,

@@ -109,6 +109,12 @@ class HostedJob:
         self._subscribed.set()
         self._subscribed = trio.Event()
 
+    def unsubscribe_all(self, now: float) -> None:
+        """End the subscriptions of a former owner, which may merely be unreachable."""
+        while self.listeners:
+            self.listeners.pop().close()
+        self.orphaned_at = now
+
     async def subscribed(self) -> None:
         """Wait until the job's owner has subscribed to worker events in the current epoch. The caller sets the
         timeout.

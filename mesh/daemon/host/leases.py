@@ -65,6 +65,8 @@ class Leases:
         self.owner_of: Callable[[str], tuple[str, PublishedJob] | None] = lambda job: None
         #: Whether a site proves a claim to a job, by the job's id and the site. Another site's claim may be better.
         self.has_claim: Callable[[str, str], bool] = lambda job, site: False
+        #: Whether gossip counts a site as alive.
+        self.alive: Callable[[str], bool] = lambda site: True
         self.lease_s = LEASE_S
         self.may_park = True
 
@@ -134,11 +136,14 @@ class Leases:
         """
         counter, owner = request.epoch.counter, request.epoch.owner
         addressed = self._load.jobs.find(request)
-        for job in self._load.jobs:
+        if addressed is not None and not (addressed.reserved_bytes or addressed.listeners):
+            addressed = None  # an epoch that did not get the workers has left this record
+        for job in (job for job in self._load.jobs if job.id == request.job and job.reserved_bytes):
             is_yielded = job.yielded_epoch == job.epoch
             is_free = addressed is None or (addressed is job and bool(job.parked or is_yielded))
-            is_abandoned = job.id == request.job and not job.listeners and is_free
-            if not (is_abandoned and self._is_genuine(job) and self._may_have(job, owner)):
+            # The subscription of a machine that has vanished stays open for many seconds.
+            is_heard = job.listeners and (job.epoch[1] == owner or self.alive(job.epoch[1]))
+            if is_heard or not (is_free and self._is_genuine(job) and self._may_have(job, owner)):
                 continue
             idle = job.shards.keys() if is_yielded or addressed is None else job.parked
             if job.reserved_bytes.keys() <= idle and any(job.shards[slot].epoch[0] >= counter for slot in idle):
@@ -147,6 +152,7 @@ class Leases:
                     self._pool.forget_epoch(job.name, slot)
             if job.epoch[0] < counter:
                 self._load.jobs.inherit(job.id, job.epoch[1], owner)
+                job.unsubscribe_all(trio.current_time())
                 return
 
     def _may_have(self, job: HostedJob, site: str) -> bool:

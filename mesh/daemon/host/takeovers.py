@@ -60,7 +60,4 @@ class Takeovers:
         if (heir := job.epoch[1]) != owner and heir in successors and not await self._responds(heir):
             former = heir
         if (job := self._jobs.inherit(request.job, former, owner)) is not None:
-            for listener in job.listeners:
-                listener.close()  # the former owner's subscription; that owner may merely be unreachable
-            job.listeners.clear()
-            job.orphaned_at = trio.current_time()
+            job.unsubscribe_all(trio.current_time())

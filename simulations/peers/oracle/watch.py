@@ -82,7 +82,7 @@ def _broken_promise(run: RunHistory, watched: WatchedJob) -> Iterator[Finding]:
 
 def _is_stranded(run: RunHistory, site: str, *, lost: str) -> bool:
     """Whether routers let `site` reach no other site than the `lost` one. No job's promise can cover its clients."""
-    others = set(run.mesh.sites) - {site, lost}
+    others = {name for name, other in run.mesh.sites.items() if other.runs} - {site, lost}
     return bool(others) and all(run.mesh.network.needs_relay(site, other) for other in others)
 
 
