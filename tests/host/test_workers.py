@@ -80,6 +80,16 @@ async def test_a_new_worker_never_starts_beside_one_that_is_slow_to_exit():
         pool.kill()
 
 
+async def test_a_second_release_also_waits_until_the_worker_has_left_its_memory():
+    async with open_pool() as pool, trio.open_nursery() as nursery:
+        await pool.prepare(assignment("stubborn"))
+        pid = pool.pid("stubborn", "cpu")
+        nursery.start_soon(pool.release, "stubborn", "cpu")
+        await trio.testing.wait_all_tasks_blocked()
+        await pool.release("stubborn", "cpu")
+        assert not psutil.pid_exists(pid)
+
+
 async def test_preparing_starts_one_worker_for_a_job_and_a_device():
     progress = []
     async with open_pool() as pool:

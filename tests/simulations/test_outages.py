@@ -100,3 +100,28 @@ def test_a_site_that_returns_frees_the_workers_of_a_job_that_needs_them_no_more(
             mesh.cancel("a", job)
         mesh.until(lambda: not workers(mesh, lost), within_s=30)
         mesh.wait(5)
+
+
+def test_the_workers_that_a_successor_has_loaded_outlast_the_next_outage():
+    with running("abc") as mesh:
+        mesh.submit({"sites": ["b", "c"]})
+        mesh.begin("power", 1000, "a")
+        mesh.wait(10)
+        (other,) = {"b", "c"} - {mesh.served().owner}
+        mesh.begin("crash", 1, other)
+        mesh.served()
+        before = workers(mesh)
+        mesh.begin("cut-off", 30, other)
+        mesh.wait(30)
+        assert mesh.answers(other, mesh.served()) and workers(mesh) == before
+
+
+def test_a_ring_that_breaks_on_a_drained_site_keeps_its_other_workers():
+    with running("ab") as mesh:
+        mesh.submit()
+        survivors = workers(mesh, "a")
+        mesh.begin("drain", 30, "b")
+        mesh.wait(3)
+        mesh.begin("worker", 1, "b")
+        mesh.wait(30)
+        assert mesh.answers("b", mesh.served()) and workers(mesh, "a") == survivors

@@ -10,8 +10,7 @@ Terms:
 Rules:
 
 1. The subscription is the workers' lease. They run on for 5 s after it ends, because a recovery subscribes again.
-2. After that, the workers are parked if the job may need them again: it is not ready, it has shortened its context for
-   lack of them, or its owner is out of reach. Otherwise they end. The workers of a job that waits for capacity are
+2. After that, the workers are parked, unless their job has ended. The workers of a job that waits for capacity are
    parked at once.
 3. Parked workers may never be needed, so the site publishes their memory as free, and any other job or task may take it
    (`mesh.daemon.host.spare_memory`). For the same reason none is parked on a device that only one process can open.
@@ -81,21 +80,17 @@ class Leases:
             if job.parked and (now - job.needed_at > self.lease_s or not self.may_park):
                 await self._end_parked(job)
             return
-        entry = self._entry_if_needed(job) if is_racing or now - job.orphaned_at < PARKED_S else None
-        if entry is not None:
+        entry = self._entry_if_parkable(job) if is_racing or now - job.orphaned_at < PARKED_S else None
+        if entry is not None and _needs_workers(entry):
             job.needed_at = now
+        grace_s = self.lease_s * (1 if entry is None else _GONE_ON_LEASES)
+        if now - max(job.orphaned_at, job.needed_at if self.may_park else -math.inf) > grace_s:
+            await self._supervisor.end_job(job, frozenset())
+        elif entry is not None:
             # Gossip may still say "waiting" of a job whose next epoch has begun here, and is about to subscribe.
             waits = (entry.waiting or entry.waking) and (entry.dormant or entry.epoch) >= job.epoch[0]
             if (waits or now - job.orphaned_at > self.lease_s) and job.parked != job.reserved_bytes.keys():
                 self._park(job, nursery)
-        elif now - max(job.orphaned_at, job.needed_at if self.may_park else -math.inf) > self._grace_s(job):
-            await self._supervisor.end_job(job, frozenset())
-
-    def _grace_s(self, job: HostedJob) -> float:
-        """How long workers stay once their job no longer needs them (rule 5)."""
-        _, entry = self._owner_and_entry(job)
-        has_gone_on = self.may_park and bool(job.parked) and entry is not None and entry.state == JobState.READY
-        return self.lease_s * (_GONE_ON_LEASES if has_gone_on else 1)
 
     def note_yield(self, job: str) -> None:
         """Record that this site has yielded a job to another owner, who may thus have its workers at once."""
@@ -168,9 +163,9 @@ class Leases:
         return owner, entry and entry.of_ring(job.id)
 
     def _is_fetching(self, job: HostedJob) -> bool:
-        return (entry := self._entry_if_needed(job)) is not None and entry.fetching
+        return (entry := self._entry_if_parkable(job)) is not None and _needs_workers(entry) and entry.fetching
 
-    def _entry_if_needed(self, job: HostedJob) -> PublishedJob | None:
+    def _entry_if_parkable(self, job: HostedJob) -> PublishedJob | None:
         """The job's gossip entry if its workers may be parked; else None."""
         slots = job.reserved_bytes.keys()
         if not (self.may_park and slots and slots <= job.shards.keys() and self._is_genuine(job)):
@@ -178,9 +173,7 @@ class Leases:
         if any(self._load.capacity.of(slot).device.exclusive for slot in slots):
             return None  # no other worker could open the device
         _, entry = self._owner_and_entry(job)
-        if entry is None or entry.state in ENDED:
-            return None
-        return entry if entry.state != JobState.READY or entry.shortened else None
+        return None if entry is None or entry.state in ENDED else entry
 
     def _park(self, job: HostedJob, nursery: trio.Nursery) -> None:
         async def abort(slot: str, epoch: tuple[int, str]) -> None:
@@ -195,3 +188,8 @@ class Leases:
 
     async def _end_parked(self, job: HostedJob) -> None:
         await self._supervisor.end_job(job, frozenset(job.reserved_bytes.keys() - job.parked))
+
+
+def _needs_workers(entry: PublishedJob) -> bool:
+    """Whether a job has not gone on without its absent workers, with its whole context."""
+    return entry.state != JobState.READY or entry.shortened
