@@ -67,6 +67,8 @@ class RingState(Lifecycle):
     next_plan: Plan | None = None
     #: While `plan` fetches its weights after a loss: the former plan, whose surviving workers stay meanwhile.
     parked_plan: Plan | None = None
+    #: The devices that its last move has left, and when. It may still move back to them.
+    vacated: tuple[frozenset[str], float] = (frozenset(), 0.0)
     #: The plan that has served last, here or at a former owner, or else the ring's first.
     home: Plan | None = field(default=None, repr=False)
     #: The stages that have served last, and so are on their sites' disks whatever gossip says.

@@ -277,7 +277,17 @@ class Moves:
             terms = MoveTerms(margin(pace), streams, idle=cause == _FREE)
         shunned = frozenset[str]().union(*self._shunned()).difference(plan.needed_bytes)
         shunned |= set(map(device_of, self._ring.standbys.failed)) - devices_of(plan)
+        if cause.change is Change.SPEED:
+            shunned |= self._held_for_siblings(cause) - devices_of(plan)
         return await self._planning.elsewhere(info, must=False, terms=terms, shunned=shunned)
+
+    def _held_for_siblings(self, cause: Cause) -> frozenset[str]:
+        """The devices that other rings have just left (rule 8). If there are any, the ring is planned again later."""
+        vacated = (other.vacated for other in self._ring.job.rings if other is not self._ring)
+        held = frozenset[str]().union(*(devices for devices, at in vacated if trio.current_time() < at + STEADY_S))
+        if held:
+            self._plan_in(STEADY_S, cause)
+        return held
 
     async def _off_drained_sites(self, info: ModelInfo, plan: Plan) -> Plan:
         """The plan that follows `plan` in a drain. Raises TopologyError and MeshError.
