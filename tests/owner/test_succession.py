@@ -333,6 +333,20 @@ async def parted(world, job):
     return heir
 
 
+async def test_an_owner_keeps_its_job_if_gossip_still_shows_a_rival_that_has_yielded(tmp_path, autojump_clock):
+    async with three_sites(tmp_path) as (world, job):
+        heir = await parted(world, job)
+        outdated = {job.id: ("a", PublishedJob(epoch=99, state="ready"))}
+        world.cut.clear()
+        world.told()
+        await trio.sleep(1)
+        assert job.id not in world.registries["a"]
+        world.successors[heir]._jobs = lambda: outdated
+        world.told()
+        await trio.sleep(10)
+        assert job.id in world.registries[heir]
+
+
 async def test_a_job_that_came_from_a_revoked_site_ends_and_says_so(tmp_path, autojump_clock):
     async with three_sites(tmp_path) as (world, job):
         heir = await parted(world, job)

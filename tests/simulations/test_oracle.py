@@ -42,6 +42,21 @@ from simulations.seeds.run import play
         pytest.param(750027, id="a site is back with an empty disk, and another downloads faster"),
         pytest.param(750056, id="the dead device of a standby is faster than the ring's"),
         pytest.param(750061, id="a goal is met only with the standby where the best ring would be"),
+        pytest.param(730069, id="a mirror is chosen just after a recovery"),
+        pytest.param(740069, id="the target of a move is silent while it loads"),
+        pytest.param(760015, id="the whole context fits only shards across an ocean"),
+        pytest.param(760047, id="two owners hear of each other's outdated claims"),
+        pytest.param(770027, id="an owner and a successor wake at once"),
+        pytest.param(770053, id="a successor wakes beside an owner that lives"),
+        pytest.param(770130, id="a loading mirror is released twice"),
+        pytest.param(770203, id="a worker dies, and a faster site lacks the weights"),
+        pytest.param(770289, id="a third owner asks for parked workers"),
+        pytest.param(770323, id="a worker dies on a site that is leaving"),
+        pytest.param(770349, id="a goal is unmet while its standbys load"),
+        pytest.param(770403, id="a host still listens to a suspended owner"),
+        pytest.param(770480, id="a ring leaves devices that another ring would take"),
+        pytest.param(770490, id="a standby's site has owned the job for a moment"),
+        pytest.param(770538, id="a successor has the loaded workers that the owner was replacing"),
     ],
 )
 def test_the_oracle_finds_nothing_when(seed):
@@ -95,3 +110,19 @@ def test_a_promise_that_is_off_either_way_is_found(promised_s, told, monkeypatch
     seen = simulate(two_sites({"lose": "a"}))
     found = [violation.what for violation in seen.violations if violation.check == PROMISE]
     assert [told in what for what in found] == ([True] if told else [])
+
+
+def test_a_dead_worker_is_loaded_again_although_a_faster_site_could_fetch_the_model():
+    home = {"down": "300 Mbit/s", "up": "40 Mbit/s"}
+    sites = [
+        {"name": "a", "location": "eu-central-1", "devices": ["L4"], "line": home},
+        {"name": "b", "location": "eu-central-1", "devices": ["H100"], "line": home},
+    ]
+    scenario = {
+        "duration": "50 s",
+        "sites": sites,
+        "jobs": [{"model": "llama-3-8b:Q4_K_M", "owner": "a", "weights_at": ["a"]}],
+        "load": [{"requests": "12/min", "prompt_tokens": 10, "answer_tokens": 2}],
+        "faults": [{"at": "1 s", "action": "join", "sites": ["b"]}, {"at": "15 s", "kill": "a/gpu0"}],
+    }
+    assert not simulate(simulations.build_scenario(scenario)).violations

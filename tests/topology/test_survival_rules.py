@@ -10,6 +10,7 @@ from mesh.errors import PlanError
 from mesh.scenarios import build_scenario, read_scenario
 from mesh.scenarios.planning import plan_jobs
 from topology import ConstraintError, Constraints, NoFeasiblePlan, Plan, RunningJob, partition
+from topology.search.site_search import SiteSearch
 from topology.survival.rings import beside, rings_of
 from topology.weights.estimate import replay_s
 from topology.whatif import PlacedJob, aftermath
@@ -206,3 +207,14 @@ def test_a_long_text_takes_longer_to_prefill_than_its_length_alone_says():
     plan = planned(TWO_REGIONS, context=8192)
     assert replay_s(plan, 512) == plan.predicted.first_token_ms / 1e3
     assert 1.1 < replay_s(plan, 8192) / (16 * replay_s(plan, 512)) < 1.2
+
+
+def test_no_spare_ring_is_searched_whose_devices_together_prefill_too_slowly(monkeypatch):
+    limits_ms, run = [], SiteSearch.run
+    monkeypatch.setattr(
+        SiteSearch, "run", lambda self: limits_ms.append(self.constraints.max_first_token_ms) or run(self)
+    )
+    mesh = scenario(site("a", FRA, "H100"), site("b", DUB, "L4"))
+    with pytest.raises(NoFeasiblePlan, match="max_pause_s"):
+        planned(mesh, survive="site", max_pause_s=4.5, context=8192)
+    assert limits_ms and not any(limits_ms)

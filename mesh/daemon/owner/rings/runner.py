@@ -251,7 +251,8 @@ class RingRunner:
         ring.has_served = True
         self.serving.inherited = True
         ring.crashes.note_answer(ring.id, plan)
-        self._race.note_served(ring.home or plan)
+        self._race.note_served(home := ring.home or plan)
+        self._losses.missed |= set(home.sites) - set(plan.sites)  # perhaps only the former owner had lost them
         # A provisional owner has reached no other site, so it counts them all as lost. An epoch with them would fail,
         # and would leave the workers here at an epoch that is too new for the owner to which this site may yield.
         others = ring.sites - {ring.owner}
