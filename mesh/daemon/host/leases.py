@@ -18,7 +18,7 @@ Rules:
 5. Parked workers end about five minutes after the subscription, which is enough for a router to restart. They stay
    longer while the job fetches weights for a replacement. They end sooner if the site is paused or drained, and 5 s
    after the site was revoked. They end 15 s after the job has gone on without them, with its whole context: until then
-   it may choose them as its standbys or mirrors.
+   it may choose them as its standbys or mirrors. A confined job may have left this site on purpose, so it gets 5 s.
 
 Example: a site's line fails. After 5 s its workers are parked (rule 2). If the line is back after a minute and the job
 still waits, the next epoch adopts them, and loads nothing (rule 4). If the job serves elsewhere by then, they end
@@ -72,8 +72,7 @@ class Leases:
     async def enforce(self, job: HostedJob, nursery: trio.Nursery) -> None:
         """Apply the rules to one job. Call it each second."""
         now = trio.current_time()
-        if not self._is_genuine(job):  # a successor has deployed it, or an impostor
-            job.is_proven = self._owner_and_entry(job)[0] == job.first_owner
+        self._prove(job)
         is_racing = job.needed_at > -math.inf and bool(job.parked) and self._is_fetching(job)
         if job.orphaned_at is None:
             job.needed_at = now if is_racing else job.needed_at
@@ -83,7 +82,7 @@ class Leases:
         entry = self._entry_if_parkable(job) if is_racing or now - job.orphaned_at < PARKED_S else None
         if entry is not None and _needs_workers(entry):
             job.needed_at = now
-        grace_s = self.lease_s * (1 if entry is None else _GONE_ON_LEASES)
+        grace_s = self.lease_s * (1 if entry is None or entry.confined else _GONE_ON_LEASES)
         if now - max(job.orphaned_at, job.needed_at if self.may_park else -math.inf) > grace_s:
             await self._supervisor.end_job(job, frozenset())
         elif entry is not None:
@@ -104,6 +103,8 @@ class Leases:
         A successor's call may be quicker than the gossip that proves its claim, or than the end of the former owner's
         subscription. So it waits up to `HAND_OVER_S` for that owner's workers, instead of loading the same beside them.
         """
+        if (own := self._load.jobs.find(request)) is not None:
+            self._prove(own)  # now, because the caller may yield within a second
         self._hand_over(request)
         with trio.move_on_after(HAND_OVER_S):
             while self._may_yet_inherit(request):
@@ -153,6 +154,11 @@ class Leases:
     def _may_have(self, job: HostedJob, site: str) -> bool:
         """Whether a site owns the job of these workers. For parked ones any claim will do: it could evict them."""
         return self._owner_and_entry(job)[0] == site or (bool(job.parked) and self.has_claim(job_of_ring(job.id), site))
+
+    def _prove(self, job: HostedJob) -> None:
+        """Record it if gossip shows that a successor has deployed these workers, and not an impostor."""
+        if not self._is_genuine(job):
+            job.is_proven = self.has_claim(job_of_ring(job.id), job.first_owner)
 
     def _is_genuine(self, job: HostedJob) -> bool:
         """Whether the workers are surely those of the job with this id. Any site can deploy under any id."""

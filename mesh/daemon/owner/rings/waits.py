@@ -156,9 +156,9 @@ class RingWaits:
             return spec
         is_outage = is_outage or (isinstance(error, TopologyError) and error.lacks_paths) or self._is_out_of_use()
         self._is_in_outage = is_outage
-        # In an outage of a site or a device the surviving workers stay, parked by their hosts. Otherwise other jobs may
-        # need the memory more.
-        if not (is_outage or self._losses.refusing_devices):
+        # The surviving workers stay, parked by their hosts, which lets other jobs take their memory. But after repeated
+        # errors they may be the cause.
+        if pause_s and not (is_outage or self._losses.refusing_devices):
             await self._release()
         await self.for_capacity(error, pause_s)
         if (spec := await self._after_outage()) is not None:
