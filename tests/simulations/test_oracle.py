@@ -57,6 +57,9 @@ from simulations.seeds.run import play
         pytest.param(770480, id="a ring leaves devices that another ring would take"),
         pytest.param(770490, id="a standby's site has owned the job for a moment"),
         pytest.param(770538, id="a successor has the loaded workers that the owner was replacing"),
+        pytest.param(770602, id="gossip shows no room for a second after an outage"),
+        pytest.param(770605, id="an owner yields just after it has deployed"),
+        pytest.param(770609, id="a site is lost while spare copies travel, and the owner has the file"),
     ],
 )
 def test_the_oracle_finds_nothing_when(seed):

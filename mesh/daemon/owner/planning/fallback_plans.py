@@ -17,7 +17,7 @@ import trio
 from mesh.common.memo import LastResult
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.owner.planning.capacity import free_units
-from mesh.daemon.owner.planning.former import still_fits
+from mesh.daemon.owner.planning.former import fits, still_fits
 from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.daemon.owner.ring_state import RingState
 from mesh.errors import MeshError
@@ -53,6 +53,8 @@ class _Memo:
 
     #: The usable sites, the free memory and the time when it was last planned.
     planned: tuple[object, object, float] | None = None
+    #: The plan that would follow the loss without the spare copies of its fallback plan.
+    uncopied: Plan | None = None
     fits: Callable[..., bool] = field(default_factory=lambda: LastResult(still_fits))
     obstacle: Callable[..., str] = field(default_factory=lambda: LastResult(obstacle_to_copies))
 
@@ -80,6 +82,12 @@ class FallbackPlans:
         room = beside_fallbacks(snapshot, need.loss, self._planning.rival_fallbacks(ahead_of=need.is_for_goal))
         return known if known and self._memos[need.loss].fits(known, room, self._ring.wanted) else None
 
+    def uncopied(self, need: FallbackNeed, snapshot: Snapshot) -> Plan | None:
+        """The plan that a recovery may prefer while the spare copies for a loss are incomplete, if it fits."""
+        plan = self._memos[need.loss].uncopied
+        room = beside_fallbacks(snapshot, need.loss, self._planning.rival_fallbacks())
+        return plan if plan and fits(plan, room) else None
+
     def obstacle(self, need: FallbackNeed, fallback: Plan, snapshot: Snapshot) -> str:
         """Why a fallback plan's spare copies cannot be made now; empty if they can, or are in place."""
         return self._memos[need.loss].obstacle(fallback, snapshot, self._disks(snapshot, fallback.model), need.takers)
@@ -101,8 +109,12 @@ class FallbackPlans:
             return
         memo.planned = sites, memory, now
         self._plans.pop(need.loss, None)
+        memo.uncopied = None
         try:
-            self._plans[need.loss] = await self._beside_rivals(need, info, plan, snapshot)
+            found = self._plans[need.loss] = await self._beside_rivals(need, info, plan, snapshot)
+            if need.takers and self._disks(snapshot, found.model).transfer(found.stages).lacking_bytes:
+                mesh = before_loss(snapshot, need.gone)
+                memo.uncopied = await self._planning.fallback(info, plan, mesh, is_copied=False)
         except TopologyError as error:
             logger.debug("job %s would not survive the loss of %s: %s", self._ring.id, need.loss.name, error)
         except MeshError as error:

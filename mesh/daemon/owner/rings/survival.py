@@ -62,6 +62,8 @@ class _Remedy(NamedTuple):
 
     fallback: Plan | None = None
     why: str = ""
+    #: See `FallbackPlans.uncopied`.
+    uncopied: Plan | None = None
 
 
 class SurvivalWatch:
@@ -193,7 +195,8 @@ class SurvivalWatch:
         asked = self._job.wanted
         assert asked.survive, "only a goal can be met"
         ready = replace(ready, positions=goal_tokens(asked, ready.plan))
-        fates = {loss: self._fates[loss, True](snapshot, ready, loss, remedy) for loss, remedy in remedies.items()}
+        reserved = {loss: remedy._replace(uncopied=None) for loss, remedy in remedies.items()}
+        fates = {loss: self._fates[loss, True](snapshot, ready, loss, remedy) for loss, remedy in reserved.items()}
         unmet = "" if self._job.is_ready else "it is still loading"
         for loss, fate in sorted(fates.items(), key=lambda item: -item[1].stall_s):
             limit = missed(asked, fate) if fate.plan else None
@@ -256,7 +259,7 @@ class SurvivalWatch:
                 remedies[need] = _Remedy(why=why_not if planned.is_withheld else NO_PLAN)
                 continue
             obstacle = fallbacks.obstacle(need, fallback, snapshot)
-            remedies[need] = _Remedy(fallback, obstacle and (why_not or obstacle))
+            remedies[need] = _Remedy(fallback, obstacle and (why_not or obstacle), fallbacks.uncopied(need, snapshot))
             lost = filter(loss.takes, vital_places(snapshot, ring, job.owner))
             memory.append(memory_of(fallback, planned.plan, lost, is_for_goal=need.is_for_goal))
         fallbacks.keep_only(list(remedies))
@@ -325,4 +328,8 @@ def _remedy_for(loss: Loss, remedies: Mapping[Loss, _Remedy]) -> _Remedy:
 
 
 def _fate(snapshot: Snapshot, job: PlacedJob, loss: Loss, remedy: _Remedy) -> Fate:
-    return predict(snapshot, job, loss, by_fallback(remedy.fallback, remedy.why))
+    """What a loss would do, with the sooner of the remedy's plans."""
+    fate = predict(snapshot, job, loss, by_fallback(remedy.fallback, remedy.why))
+    if remedy.uncopied is None or not (fate.transfer_s or fate.plan is None):
+        return fate
+    return min(fate, predict(snapshot, job, loss, by_fallback(remedy.uncopied, remedy.why)), key=lambda f: f.stall_s)
