@@ -87,8 +87,9 @@ class RingPlacer:
         """What replaces a job's last ring, on the sites that have its weights if it can (rule 9)."""
         plan = self.search(snapshot, asked, ring, effort)
         disks = Disks(snapshot, plan.model, ring)
-        if fetches_first(transfer_s := disks.transfer(plan.stages).seconds):
-            holders = without_devices(snapshot, devices_outside(snapshot, disks.layers))
+        unstocked = devices_outside(snapshot, disks.layers)
+        if unstocked and fetches_first(transfer_s := disks.transfer(plan.stages).seconds):
+            holders = without_devices(snapshot, unstocked)
             with suppress(NoFeasiblePlan):
                 stocked = self.search(holders, asked, ring, Effort.TRIAL)
                 if is_clearly_sooner(disks.transfer(stocked.stages).seconds, transfer_s):
