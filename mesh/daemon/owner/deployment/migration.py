@@ -191,8 +191,11 @@ def is_urgent(view: ClusterView, plan: Plan) -> bool:
     return any(map(view.is_leaving, plan.sites))
 
 
-def taken_over_by_mirrors(live: LiveEpoch) -> Plan | None:
-    """A ring's plan once mirrors have replaced its sites that are leaving; None unless they are ready for all."""
+def taken_over_by_mirrors(live: LiveEpoch, standbys: Collection[str] = ()) -> Plan | None:
+    """A ring's plan once mirrors, or these `standbys`, have replaced its sites that are leaving.
+
+    None unless they are ready for all.
+    """
     state = live.ring.standbys
     plan = state.without_failed(state.with_mirrors(live.plan, ready=True))
     leaving = set(filter(live.view.is_leaving, {*plan.sites, *(each.site for each in plan.standbys)}))
@@ -200,7 +203,11 @@ def taken_over_by_mirrors(live: LiveEpoch) -> Plan | None:
     if leaving.isdisjoint(plan.sites) or (promoted := plan.promoted(leaving)) is None:
         return None
     new = {shard.key for shard in promoted.shards} - {shard.key for shard in plan.shards}
-    return replace(state.without_mirrors(promoted), displaces=()) if new <= mirrors else None
+    return (
+        replace(state.without_mirrors(promoted), displaces=())
+        if new <= {*mirrors, *state.ready.intersection(standbys)}
+        else None
+    )
 
 
 async def wait_urgent(view: ClusterView, plan: Plan) -> None:

@@ -17,13 +17,20 @@ from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.owner.deployment.deploy import Deployment, release, release_unused
 from mesh.daemon.owner.deployment.detours import Detours, compare_transports, next_move
 from mesh.daemon.owner.deployment.live_epoch import PING_DEADLINE_S, LiveEpoch
-from mesh.daemon.owner.deployment.migration import Migration, finish_answers, prepare_migration, taken_over_by_mirrors
+from mesh.daemon.owner.deployment.migration import (
+    Migration,
+    displaced_standbys,
+    finish_answers,
+    prepare_migration,
+    taken_over_by_mirrors,
+)
 from mesh.daemon.owner.deployment.outcomes import (
     PathChange,
     PlanChange,
 )
 from mesh.daemon.owner.deployment.routes import Routes
 from mesh.daemon.owner.deployment.standbys import Addresses, Standbys
+from mesh.daemon.owner.planning.estimates import estimate
 from mesh.daemon.owner.planning.moves import DRAIN, Cause, Moves
 from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.daemon.owner.planning.trials import devices_of
@@ -42,6 +49,8 @@ logger = logging.getLogger(__name__)
 STAND_BY_S: Final = 30.0
 #: A planned end of an epoch waits at most this long for a token. Even a pass across continents takes less.
 TOKEN_S: Final = 1.0
+#: A site that is leaving stays for a load of up to this time.
+LEAVING_LOAD_S: Final = 10.0
 #: The pause after a migration that replaced files rule out.
 STAY_S: Final = 10.0
 
@@ -83,10 +92,10 @@ class Maintenance:
                     await _release_unused(live)  # before a migration loads anything that this would end
                 async with trio.open_nursery() as mirroring:
                     mirroring.start_soon(_allow_mirrors, ring, spares)
-                    following, cause = await self._next_move(live, info)
+                    following, cause, is_loaded = await self._next_move(live, info)
                     mirroring.cancel_scope.cancel()
                 with ring.moving(cause.change, following):
-                    if following == taken_over_by_mirrors(live):
+                    if is_loaded or following == taken_over_by_mirrors(live):
                         await _switch(live, following, cause)
                     else:
                         await spares.yield_to(following)
@@ -94,17 +103,23 @@ class Maintenance:
             finally:
                 self.spares = None
 
-    async def _next_move(self, live: LiveEpoch, info: ModelInfo) -> tuple[Plan, Cause]:
-        """Wait for a reason to migrate, and for the weights. A ring with replaced files stays, unless it is drained."""
+    async def _next_move(self, live: LiveEpoch, info: ModelInfo) -> tuple[Plan, Cause, bool]:
+        """Wait for a reason to migrate, and for the weights. A ring with replaced files stays, unless it is drained.
+
+        Returns the plan, its cause, and whether the ring's spares have loaded that plan already.
+        """
         while True:
             plan, cause = await self._moves.wait(info)
-            if (mirrored := taken_over_by_mirrors(live)) is not None:  # the site will not wait for a load
-                return mirrored, cause
+            # A site that leaves will not wait for a long load, so the ring must not give up its standbys for one.
+            is_slow = estimate(live.view.recent(), live.ring, plan, loaded=live.plan.stages).seconds > LEAVING_LOAD_S
+            at_risk = [each.key for each in displaced_standbys(live.plan, plan) if is_slow]
+            if (mirrored := taken_over_by_mirrors(live, at_risk)) is not None:
+                return mirrored, cause, True
             with live.ring.moving(cause.change, plan):
                 if cause.how != DRAIN and not await self._context.control.can_reload():
                     await trio.sleep(STAY_S)
                 elif await self._moves.fetch(info, plan, cause):
-                    return plan, cause
+                    return plan, cause, False
 
     async def resize_caches(self, live: LiveEpoch) -> None:
         """Wait until the ring's KV caches should have another size, and then end the epoch, even if it is still

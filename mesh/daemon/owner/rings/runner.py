@@ -39,6 +39,7 @@ from mesh.daemon.owner.deployment.deploy import Deployment, EpochSpec, deploy, r
 from mesh.daemon.owner.deployment.detours import Detours
 from mesh.daemon.owner.deployment.eviction import FINISH_S, Eviction, evict_for, evict_when_idle
 from mesh.daemon.owner.deployment.live_epoch import PING_DEADLINE_S, LiveEpoch
+from mesh.daemon.owner.deployment.migration import displaced_standbys
 from mesh.daemon.owner.deployment.nearby_prefixes import NearbyPrefixes
 from mesh.daemon.owner.deployment.outcomes import (
     DeployFailure,
@@ -358,6 +359,9 @@ class RingRunner:
                 outcome = replace(outcome, is_external=await self._is_external(live, outcome))
             # The mirrors count as ready only until the cancellation below.
             final_plan = self.ring.standbys.with_mirrors(self.ring.plan or plan, ready=True)
+            if live.preloaded is not None:  # the drain has ended the standbys that were in its way
+                gone = displaced_standbys(final_plan, live.preloaded)
+                final_plan = replace(final_plan, standbys=tuple(s for s in final_plan.standbys if s not in gone))
             self._live = None
             nursery.cancel_scope.cancel()
         if isinstance(outcome, PlannedEnd):
