@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
@@ -28,6 +28,7 @@ from mesh.daemon.host.prefixes import SitePrefixes
 from mesh.daemon.host.speed_test import TEST_S
 from mesh.daemon.host.workers import WorkerPool
 from mesh.daemon.jobs.appointments import Appointments
+from mesh.daemon.jobs.ids import job_of_ring
 from mesh.daemon.network.relaying import RelayManager, keep_detours
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.power.sleep import Departure
@@ -83,6 +84,8 @@ class PeerWorld:
     weights: WeightsWorld | None = None
     #: Tasks that run in every peer, and only read. Each gets the site's name, its control plane and its gossip.
     observers: Sequence[Callable[[str, ControlPlane, Gossip], Awaitable[None]]] = ()
+    #: By name, the sites that have been made.
+    sites: dict[str, SimulatedSite] = field(default_factory=dict)
 
 
 class SimulatedSite:
@@ -90,6 +93,7 @@ class SimulatedSite:
 
     def __init__(self, world: PeerWorld, site: Site, seeds: Sequence[str]) -> None:
         self.name = site.name
+        world.sites[site.name] = self
         self.device_keys = [f"{site.name}/{device.name}" for device in site.devices]
         self.disk = Disk()
         self.machine = SimulatedMachine(lambda: self.disk)
@@ -315,6 +319,7 @@ class SimulatedSite:
                 stale=self.stale.append,
                 # A job's owner may begin anew with parked workers, as with none.
                 hosts=lambda request: (job := control.load.jobs.find(request)) is not None and not job.parked,
+                owns=lambda site, ring: job_of_ring(ring) in (self._world.sites[site].registry or ()),
             )
             await nursery.start(self._server.run)
             if switch is not None:

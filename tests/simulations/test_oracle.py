@@ -60,6 +60,8 @@ from simulations.seeds.run import play
         pytest.param(770602, id="gossip shows no room for a second after an outage"),
         pytest.param(770605, id="an owner yields just after it has deployed"),
         pytest.param(770609, id="a site is lost while spare copies travel, and the owner has the file"),
+        pytest.param(770781, id="a site leaves, and the next ring would need the standby's device"),
+        pytest.param(770802, id="a successor asks for workers, and does not take over"),
     ],
 )
 def test_the_oracle_finds_nothing_when(seed):

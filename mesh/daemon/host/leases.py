@@ -51,6 +51,8 @@ PARKED_S: Final = 300.0
 _GONE_ON_LEASES: Final = 3
 #: Gossip brings a successor's claim within this time.
 HAND_OVER_S: Final = 2.0
+#: A successor that has asked for workers publishes its claim within this time.
+_TAKEOVER_S: Final = 3.0
 
 
 class Leases:
@@ -112,14 +114,14 @@ class Leases:
                 self._hand_over(request)
 
     def _may_yet_inherit(self, request: OfJob) -> bool:
-        """Whether another owner's workers of the ring are here, and the caller may be that owner's successor."""
+        """Whether another owner's workers of the ring are here, which the caller may succeed or get back."""
         jobs = self._load.jobs
         others = [job for job in jobs if job.id == request.job and job.reserved_bytes]
-        if jobs.find(request) is not None or not others:
-            return False
-        if (known := self.owner_of(job_of_ring(request.job))) is None:
+        if not others or (known := self.owner_of(job_of_ring(request.job))) is None:
             return False
         owner, entry = known
+        if (addressed := jobs.find(request)) is not None:
+            return request.epoch.owner == owner != addressed.epoch[1] and not addressed.listeners
         is_parked = any(job.parked for job in others)  # in an outage, each side may have had owners of its own
         return is_parked or not entry.state or request.epoch.owner in (owner, *entry.successors)
 
@@ -127,15 +129,15 @@ class Leases:
         """Do what `hand_over` can do now.
 
         Workers that have seen this epoch's counter already, under another owner or before a restart, keep only their
-        weights. A former owner gets only parked or yielded workers back: gossip may not know yet that a successor needs
-        them.
+        weights. A former owner gets workers back only if they are parked or were given up: gossip may not know yet that
+        a successor needs them.
         """
         counter, owner = request.epoch.counter, request.epoch.owner
         addressed = self._load.jobs.find(request)
         if addressed is not None and not (addressed.reserved_bytes or addressed.listeners):
             addressed = None  # an epoch that did not get the workers has left this record
         for job in (job for job in self._load.jobs if job.id == request.job and job.reserved_bytes):
-            is_yielded = job.yielded_epoch == job.epoch
+            is_yielded = job.yielded_epoch == job.epoch or self._is_unclaimed(job)
             is_free = addressed is None or (addressed is job and bool(job.parked or is_yielded))
             # The subscription of a machine that has vanished stays open for many seconds.
             is_heard = job.listeners and (job.epoch[1] == owner or self.alive(job.epoch[1]))
@@ -150,6 +152,12 @@ class Leases:
                 self._load.jobs.inherit(job.id, job.epoch[1], owner)
                 job.unsubscribe_all(trio.current_time())
                 return
+
+    def _is_unclaimed(self, job: HostedJob) -> bool:
+        """Whether a successor has asked for the workers, and has not taken over: another host has refused it."""
+        if job.orphaned_at is None or trio.current_time() - job.orphaned_at < _TAKEOVER_S:
+            return False
+        return job.subscribed_epoch[1] != job.epoch[1] and not self.has_claim(job_of_ring(job.id), job.epoch[1])
 
     def _may_have(self, job: HostedJob, site: str) -> bool:
         """Whether a site owns the job of these workers. For parked ones any claim will do: it could evict them."""

@@ -104,7 +104,8 @@ class VirtualServer:
     """The gRPC server of a simulated process. `run` serves, and fails the open calls when it ends.
 
     `stale` is called when the peer obeys a request of a job's epoch after one of a later epoch. `hosts(request)`
-    returns whether the peer still hosts a part of the request's job.
+    returns whether the peer still hosts a part of the request's job, and `owns(site, ring)` whether a site truly has
+    that ring's job.
     """
 
     def __init__(
@@ -117,6 +118,7 @@ class VirtualServer:
         guard: Guard,
         stale: Callable[[str], None],
         hosts: Callable[[Any], bool],
+        owns: Callable[[str, str], bool] = lambda site, ring: True,
     ) -> None:
         self.process = process
         self._network = network
@@ -128,6 +130,9 @@ class VirtualServer:
         self._open: dict[ServerCall, None] = {}
         self._stale = stale
         self._hosts = hosts
+        self._owns = owns
+        #: By ring and former owner, the successor that has asked for the workers.
+        self._heirs: dict[tuple[str, str], str] = {}
         self._epochs: dict[tuple[str, str], float] = {}
         for add, servicer in services:
             add(servicer, self)
@@ -211,8 +216,9 @@ class VirtualServer:
         if not _of_job(request):
             return False
         own = request.job, request.epoch.owner
-        if not self._hosts(request):
-            self._epochs.pop(own, None)  # the peer has forgotten the job, and may be asked anew
+        has_no_heir = self._epochs.get(own) == math.inf and not self._owns(self._heirs[own], request.job)
+        if has_no_heir or not self._hosts(request):
+            self._epochs.pop(own, None)  # nobody has taken over, or the peer has forgotten the job: it may begin anew
         inherits = isinstance(request, peer_pb2.InheritRequest)
         return not inherits and bool(request.epoch.counter < self._epochs.get(own, 0))
 
@@ -224,7 +230,7 @@ class VirtualServer:
         if isinstance(request, peer_pb2.InheritRequest):
             former = request.job, Appointment.read(request.appointment).owner
             if former in self._epochs:
-                self._epochs[former] = math.inf
+                self._epochs[former], self._heirs[former] = math.inf, request.epoch.owner
             counter -= 1  # the job stays in the former owner's epoch until the successor deploys
             self._epochs[own] = counter
         self._epochs[own] = max(counter, self._epochs.get(own, 0))
