@@ -15,7 +15,7 @@ from topology.constraints import Constraints
 from topology.model import QUANTISED_CACHE
 from topology.plan import Stage
 from topology.plan_request import PlanRequest, Solution
-from topology.replan.keep import STAY, can_serve
+from topology.replan.keep import STAY
 from topology.search.rings.objective import (
     OFFLOAD_GAIN,
     TIGHT_GAIN,
@@ -161,9 +161,8 @@ def _spares_cpus(new: Solution, old: Solution) -> bool:
 
 def waiting_s(request: PlanRequest, solution: Solution) -> float:
     """How long a job's users would wait for the weights of a solution. 0 for a new job, and while its ring serves."""
-    if request.previous is None or request.is_spare or can_serve(solution.search, request.previous, request.disks):
-        return 0.0
-    return request.disks.transfer(solution.chosen.stages).seconds
+    is_awaited = request.keeps_users_waiting(solution.search)
+    return request.disks.transfer(solution.chosen.stages).seconds if is_awaited else 0.0
 
 
 def serves_sooner(own: Solution, other: Solution, request: PlanRequest) -> bool:

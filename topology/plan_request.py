@@ -12,7 +12,7 @@ from topology.model import ModelSpec
 from topology.network.network_model import NetworkModel, build_network_model
 from topology.network.trips import Trips
 from topology.plan import Plan, Stage, Standby
-from topology.replan.keep import STAY
+from topology.replan.keep import STAY, can_serve
 from topology.search.host_experts import with_host_experts
 from topology.search.replicas import ReplicaSet
 from topology.search.rings.candidate import Candidate
@@ -60,6 +60,8 @@ class PlanRequest:
     max_request_s: float = math.inf
     #: Whether the ring is one that protects others, so that nobody waits for its weights.
     is_spare: bool = False
+    #: Whether `previous` has stopped serving, even if it has all its devices.
+    is_down: bool = False
 
     @property
     def goal(self) -> str:
@@ -75,6 +77,12 @@ class PlanRequest:
     def disks(self) -> Disks:
         """Where the model's layers lie."""
         return Disks(self.mesh or self.snapshot, self.model, self.previous)
+
+    def keeps_users_waiting(self, search: SiteSearch) -> bool:
+        """Whether a job's users would wait while the weights of a new plan travel."""
+        if self.previous is None or self.is_spare:
+            return False
+        return self.is_down or not can_serve(search, self.previous, self.disks)
 
     def among(self, part: Snapshot) -> PlanRequest:
         """The request for a part of its snapshot."""

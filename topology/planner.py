@@ -73,6 +73,7 @@ def partition(
     beside: Sequence[Plan] = (),
     weights: str = "open",
     explain: bool = True,
+    down: bool = False,
 ) -> Plan:
     """Split a model over the devices of a mesh, so that it best meets the constraints.
 
@@ -105,6 +106,8 @@ def partition(
         weights: "restricted" if spare copies must stay at the ring's sites, as those of a gated model, and "withheld"
             if the weights must not travel at all. The constraint `survive` then does without.
         explain: Whether a refusal says what is missing, which can take longer than the search.
+        down: Whether `previous` has stopped serving, as after a worker's crash. Its users then wait for any transfer.
+            You need not say so if the snapshot lacks one of its devices.
 
     Returns:
         The plan with its `stages`, its `predicted` speed, the reasons in `why`, and the jobs that it `displaces`.
@@ -132,7 +135,7 @@ def partition(
         evictable = sorted((job for job in running if job.priority < requested.priority), key=lambda job: job.priority)
     if weights not in WEIGHTS:
         raise ConstraintError(f"unknown weights {weights!r}: {nearest(str(weights), WEIGHTS, 'known')}")
-    search = _Search(model, strategy, origin, evictable, margin, streams, typical, idle, explain)
+    search = _Search(model, strategy, origin, evictable, margin, streams, typical, idle, explain, down)
     provision = Provision(search, model.name, requested, origin or "", weights, running, evictable)
     return provision.again(snapshot, previous, beside) if previous or beside else provision.first(snapshot)
 
@@ -150,6 +153,7 @@ class _Search:
     typical: TypicalRequest | None
     idle: bool
     explain: bool = True
+    down: bool = False
 
     def __call__(self, snapshot: Snapshot, asked: Constraints, previous: Plan | None, effort: Effort) -> Plan:
         """The best plan on a snapshot. Raises what `partition` does."""
@@ -175,6 +179,7 @@ class _Search:
             request, typical=self.typical or request.typical, is_spare=effort in (Effort.SPARE, Effort.LIKE)
         )
         request = replace(request, is_idle=self.idle and previous is not None and effort is not Effort.IN_PLACE)
+        request = replace(request, is_down=self.down)
 
         # 2. Search the graph. Group near devices into stages, order the stages into the ring with the least latency,
         #    and split the layers by speed within memory. Keep the best ring, and add its standbys and replicas.

@@ -420,7 +420,7 @@ def _single_ring(request: PlanRequest, search: SiteSearch, best: Candidate) -> S
             request.disks,
             stay=request.margin,
             streams=request.streams,
-            is_spare=request.is_spare,
+            is_serving=not request.keeps_users_waiting(search),
             is_draining=_is_draining(request.snapshot, previous),
         )
     else:

@@ -57,6 +57,7 @@ class MakePlan(_PlannerRequest[Plan]):
     rivals: Sequence[RunningJob] = ()
     weights: str = "open"
     explain: bool = True
+    down: bool = False
 
     def run(self) -> Plan:
         """Search for the best plan. Raises TopologyError."""
@@ -79,6 +80,7 @@ class MakePlan(_PlannerRequest[Plan]):
             beside=self.beside,
             weights=self.weights,
             explain=self.explain,
+            down=self.down,
         )
 
 

@@ -125,7 +125,8 @@ def test_a_promise_that_is_off_either_way_is_found(promised_s, told, monkeypatch
     assert [told in what for what in found] == ([True] if told else [])
 
 
-def test_a_dead_worker_is_loaded_again_although_a_faster_site_could_fetch_the_model():
+@pytest.mark.parametrize("rebalance", [True, False])
+def test_a_dead_worker_is_loaded_again_although_a_faster_site_could_fetch_the_model(rebalance):
     home = {"down": "300 Mbit/s", "up": "40 Mbit/s"}
     sites = [
         {"name": "a", "location": "eu-central-1", "devices": ["L4"], "line": home},
@@ -134,7 +135,9 @@ def test_a_dead_worker_is_loaded_again_although_a_faster_site_could_fetch_the_mo
     scenario = {
         "duration": "50 s",
         "sites": sites,
-        "jobs": [{"model": "llama-3-8b:Q4_K_M", "owner": "a", "weights_at": ["a"]}],
+        "jobs": [
+            {"model": "llama-3-8b:Q4_K_M", "owner": "a", "weights_at": ["a"], "constraints": {"rebalance": rebalance}}
+        ],
         "load": [{"requests": "12/min", "prompt_tokens": 10, "answer_tokens": 2}],
         "faults": [{"at": "1 s", "action": "join", "sites": ["b"]}, {"at": "15 s", "kill": "a/gpu0"}],
     }

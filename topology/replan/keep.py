@@ -177,7 +177,7 @@ def steadiest(
     *,
     stay: float = STAY,
     streams: int = 0,
-    is_spare: bool = False,
+    is_serving: bool,
     is_draining: bool = False,
 ) -> tuple[Candidate, tuple[str, ...]]:
     """Choose the candidate that keeps the most weights in place among those nearly as good as `best`.
@@ -187,8 +187,7 @@ def steadiest(
     it would lose the KV caches as well. A candidate whose weights arrive clearly sooner goes before all others.
 
     A move for speed gives its ring's `streams`. Before a long transfer it takes a remedy at hand, if that gains enough.
-    Nobody waits for a ring that `is_spare`, so it is chosen like one that serves meanwhile. A ring that `is_draining`
-    still has all its devices, and needs no stopgap.
+    Nobody waits while the job `is_serving`. A ring that `is_draining` still has all its devices, and needs no stopgap.
     """
     objective = search.constraints.effective_objective
     value = partial(streamed_value, model=search.model, goal=search.goal, streams=streams)
@@ -196,7 +195,6 @@ def steadiest(
     loaded = LoadedWeights(search, previous)
     present = set(_nodes(search, previous))
     left = sum(size for key, size in loaded.bytes_by_device.items() if key in present)
-    is_serving = is_spare or can_serve(search, previous, disks)
     estimate = partial(time_to_serve, disks, loaded=previous.stages)
     moving_s = _moving_s(estimate(best.stages))
     transfers_s = [(best, disks.transfer(best.stages).seconds)]
@@ -219,8 +217,10 @@ def steadiest(
         gaining = (ring for ring in candidates if value(ring) * (1 + stay + STAY) < present_value)
         at_hand = (ring for ring in gaining if disks.transfer(ring.stages).seconds <= _AT_HAND * least_s)
         chosen = min(at_hand, key=value, default=chosen)
-    if search.constraints.rebalance and not (is_serving or is_draining):
-        chosen = _stopgap(chosen, candidates, estimate) or chosen
+    if not (is_serving or is_draining):
+        # A job that never moves would stay on a stopgap, so it takes none but the place where it has been.
+        stopgaps = [each for each in candidates if search.constraints.rebalance or _is_in_place(each, previous)]
+        chosen = _stopgap(chosen, stopgaps, estimate) or chosen
     line = f"{loaded.kept_bytes(chosen) / loaded.whole_bytes:.0%} of the layer weights stay where they are"
     if chosen is not best:
         worse = max(value(chosen) / value(best) - 1, 0.0)
@@ -229,6 +229,10 @@ def steadiest(
             f"it would have to move weights for {moving_s:.3g} s"
         )
     return chosen, (line,)
+
+
+def _is_in_place(candidate: Candidate, previous: Plan) -> bool:
+    return {shard.key for stage in candidate.stages for shard in stage.shards} == {each.key for each in previous.shards}
 
 
 def _stopgap(

@@ -128,6 +128,7 @@ class Helpers:
         rivals: Sequence[RunningJob] = (),
         weights: str = "open",
         explain: bool = True,
+        down: bool = False,
     ) -> Plan:
         """Run the planner (`topology.partition`) in a helper process. Raises TopologyError.
 
@@ -150,6 +151,7 @@ class Helpers:
             rivals,
             weights,
             explain,
+            down,
         )
         return await self._insist(request, TopologyError, f"the plan of {model.name} could not be computed")
 

@@ -3,7 +3,7 @@
 The time starts anew with each fault, and when other jobs take memory or load. Nothing is judged during a *gray* fault,
 in which a site may or may not be usable. Nor is it after a poison prompt has broken a ring, until the job is steady
 again, because the job may rightly blame a device. A job with `rebalance=false` would stay on a slow way for good, so it
-may wait while it loads a faster ring (rule 2 of `topology.weights.rules`).
+may wait while it loads a faster ring, unless it has served on the slow one (rule 2 of `topology.weights.rules`).
 
 A toy has no loads. Its jobs are judged as if a client at the owner waited for each outage. There each way is
 charged with its load, as if no worker could stay.
@@ -61,7 +61,8 @@ def long_waits(run: RunHistory, watched: WatchedJob) -> Iterator[Finding]:
             waited = f"{name} has waited {now_s - since_s:.0f} s for {watched.name}"
             better = f"{deadline.way.words} would have taken {deadline.way.seconds:.1f} s"
             is_faster = job.plan is not None and ways.is_faster(job.plan.stages, deadline.way, demand)
-            if job.wanted.rebalance or job.is_ready or job.waiting or not is_faster:
+            may_wait = is_faster and not (job.wanted.rebalance or ways.has_served(deadline.way))
+            if job.is_ready or job.waiting or not may_wait:
                 yield Finding(WAIT, f"{waited}, where {better}")
 
 

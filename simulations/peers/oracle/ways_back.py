@@ -97,10 +97,13 @@ class WaysBack:
         ways = (self._way(ring, demand) for ring in rings if ring)
         return min(ways, key=lambda way: way.seconds, default=NO_WAY)
 
+    def has_served(self, way: WayBack) -> bool:
+        """Whether the job has served on just the devices of a way."""
+        return _devices(way.ring) in map(_devices, self._rings)
+
     def is_faster(self, ring: Ring, way: WayBack, demand: Demand) -> bool:
         """Whether a ring on other devices than those of a way would decode faster, once both serve."""
-        devices = ({shard.key for stage in each for shard in stage.shards} for each in (ring, way.ring))
-        if next(devices) == next(devices) or not self._works(ring, demand) or not self._works(way.ring, demand):
+        if _devices(ring) == _devices(way.ring) or not self._works(ring, demand) or not self._works(way.ring, demand):
             return False
         return self._pass_s(ring, demand, 1, 0) < self._pass_s(way.ring, demand, 1, 0)
 
@@ -254,6 +257,10 @@ class WaysBack:
 
 def _hops(ring: Ring, demand: Demand) -> list[tuple[str, str]]:
     return list(pairwise([demand.site, *(stage.rank0.site for stage in ring), ring[0].rank0.site]))
+
+
+def _devices(ring: Ring) -> set[str]:
+    return {shard.key for stage in ring for shard in stage.shards}
 
 
 def _site(device: str) -> str:

@@ -175,11 +175,6 @@ class RingLosses:
         return self.last_attempt or self._setbacks.count >= MAX_SETBACKS - 1
 
     @property
-    def is_first_attempt(self) -> bool:
-        """Whether no deployment has failed since the ring last served or waited."""
-        return not self._failures
-
-    @property
     def last_attempt(self) -> bool:
         """Whether the job fails if the next deployment does."""
         return self._failures >= MAX_ATTEMPTS - 1

@@ -594,6 +594,7 @@ class RingPlanner:
             rivals=self._goal_rivals() if constraints.survive else (),
             weights=self._weights(info),
             explain=not terms.is_trial,
+            down=ring.has_served and not ring.is_ready,
         )
 
     @property
@@ -671,7 +672,7 @@ class RingPlanner:
         restart.
         """
         async with self._aids.turns.take(self._ring):
-            found = await self._or_former(await self._following(info))
+            found = await self._unless_on_suspect(await self._following(info))
             if (stopgap := await self.shortened_stopgap(info, found)) is not None:
                 found, self.is_shortened = stopgap, True
             earlier = list(filter(self._view.alive, self._losses.sites(trio.current_time()) - self._losses.absent))
@@ -680,34 +681,13 @@ class RingPlanner:
             self._losses.pardon(back)
             return await self._following(info)
 
-    async def _or_former(self, found: Plan) -> Plan:
-        """The former plan in place of `found`, if the ring has broken without losing a site, and had better stay.
-
-        It stays if `found` would give up healthy workers for the device on which a worker has just died. It also stays
-        as a stopgap: the planner takes a ring with all its devices for one that serves during a transfer.
-        """
-        ring, former, losses = self._ring, self._ring.plan, self._losses
-        if former is None or losses.absent or losses.exclusions():
+    async def _unless_on_suspect(self, found: Plan) -> Plan:
+        """The former plan, if `found` would give up healthy workers for the device on which a worker has just died."""
+        former, losses = self._ring.plan, self._losses
+        if former is None or losses.absent or losses.exclusions() or losses.died_on not in devices_of(found):
             return found
-        is_narrower = losses.died_on in devices_of(found) and devices_of(found) < devices_of(former)
-        stays = is_narrower or self._is_stopgap_for(found, former)
-        return (await restored(ring, self._view, former) if stays else None) or found
-
-    def _is_stopgap_for(self, found: Plan, former: Plan) -> bool:
-        """Whether the plan that has just broken should serve while the weights of `found` travel."""
-        ring, losses = self._ring, self._losses
-        if not (ring.has_served and ring.wanted.rebalance and losses.is_first_attempt):
-            return False
-        snapshot = self._usable(frozenset(), self._taken()).with_freed(former.needed_bytes)
-        late = estimate(snapshot, ring, found)
-        if not late.transfer.lacking_bytes or self.sizing.is_outgrown(former):
-            return False
-        alive = [
-            stage for stage in former.stages if all(device_of(each.key) != losses.died_on for each in stage.shards)
-        ]
-        own_s = estimate(snapshot, ring, former, loaded=alive).wait_s + former.predicted.request_ms / 1e3
-        late_s = late.wait_s + found.predicted.request_ms / 1e3
-        return is_stopgap(own_s, late_s) and still_fits(replace(former, standbys=()), snapshot, ring.wanted)
+        is_narrower = devices_of(found) < devices_of(former)
+        return (await restored(self._ring, self._view, former) if is_narrower else None) or found
 
     async def _following(self, info: ModelInfo) -> Plan:
         """Try ever weaker demands: refusing devices, then those of rings without a place, then a shorter context.
