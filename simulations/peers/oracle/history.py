@@ -63,9 +63,11 @@ class WatchedJob:
     rings: dict[str, Ring] = field(default_factory=dict)
     #: The sites that have the job's record, with their start counts; None for the owner, which has it on disk.
     keepers: dict[str, int | None] = field(default_factory=dict)
-    #: When it was last *steady*: ready, without a queue or a fault. And what its status promised then.
+    #: When it was last *steady*: ready, without a queue or a fault. And what its status promised then,
+    #: for texts of how many tokens.
     steady_s: float = -math.inf
     survival: Survival | None = None
+    promised_positions: int = 0
     down_since_s: float = math.inf
     #: When another job last read weights from a disk, which all jobs of a site share.
     disk_shared_s: float = -math.inf
@@ -95,19 +97,19 @@ class RunHistory:
         #: When a poison prompt last broke a ring.
         self.broken_s = -math.inf
         self._breaks = 0
-        #: When a worker last tried a failed device for the first time, and how many such devices there are.
-        self._found_broken_s, self._found_broken = -math.inf, 0
+        #: When each job's worker first tried a failed device, by the worker's job and the device.
+        self._found_broken_s: dict[tuple[str, str], float] = {}
         self._clients = clients
         self._loaded: dict[SimulatedWorker, LoadedShard] = {}
-        self._workers: set[SimulatedWorker] = set()
+        self._sizes: dict[SimulatedWorker, int] = {}
 
     def look(self) -> None:
         """Record the present state."""
         mesh = self.mesh
         if (breaks := mesh.floor.breaks.total()) > self._breaks:
             self._breaks, self.broken_s = breaks, mesh.clock.now_s
-        if (found := len(mesh.floor.tried_broken)) > self._found_broken:
-            self._found_broken, self._found_broken_s = found, mesh.clock.now_s
+        for tried in mesh.floor.tried_broken:
+            self._found_broken_s.setdefault(tried, mesh.clock.now_s)
         self.owned = [each.job for site in mesh.sites.values() for each in site.registry or () if _serves(each)]
         for job in self.owned:
             self._note_job(job)
@@ -128,7 +130,7 @@ class RunHistory:
         # The suspects of a poison prompt wait for the ring that has broken, so that they break no other.
         has_suspects = self.broken_s > watched.steady_s and any(r.is_placed and not r.is_ready for r in job.rings)
         if job.is_ready and not (has_queue or has_suspects) and not self.faults_since(now_s - CALM_S):
-            watched.steady_s, watched.survival = now_s, job.survival
+            watched.steady_s, watched.survival, watched.promised_positions = now_s, job.survival, job.recent_positions
             watched.keepers = {**{site: sites[site].starts for site in job.successors.sites}, job.owner: None}
 
     def _note_workers(self) -> None:
@@ -139,8 +141,9 @@ class RunHistory:
             for job in (job for job in self.names if job in worker.job and job in self.jobs):
                 workers = self.loading if worker.reading_s and worker not in before else self._loaded
                 workers[worker] = LoadedShard(job, worker.device, assignment, mesh.sites[worker.site].starts)
-        known, self._workers = self._workers, set(mesh.floor.workers)
-        newcomers = [worker for worker in mesh.floor.workers if worker not in known]
+        sizes = {worker: assignment.memory_bytes for worker, assignment in assignments(mesh.floor)}
+        known, self._sizes = self._sizes, {worker: sizes.get(worker, 0) for worker in mesh.floor.workers}
+        grown = [worker for worker, size in self._sizes.items() if size > known.get(worker, -1)]
         self.ended = [
             (at_s, shard)
             for at_s, shard in self.ended
@@ -151,16 +154,17 @@ class RunHistory:
         sound = {worker: shard for worker, shard in before.items() if worker.returncode != -signal.SIGSEGV}
         gone = ((min(now_s, worker.exited_s), shard) for worker, shard in sound.items() if worker not in self._loaded)
         self.ended += ((at_s, shard) for at_s, shard in gone if self._was_healthy(shard))
-        self.ended = [each for each in self.ended if now_s - each[0] > NOTICED_S or not _made_room(each[1], newcomers)]
+        self.ended = [each for each in self.ended if now_s - each[0] > NOTICED_S or not _made_room(each[1], grown)]
 
     def _was_struck(self, job: str, since_s: float, shards: Sequence[LoadedShard]) -> bool:
         """Whether a later fault or poison prompt has hit one of a job's `shards`, which nobody could foresee.
 
-        So it is with a device that has failed while it was idle, until a worker first tries it.
+        So it is with a device that has failed while it was idle, until a worker of the job first tries it.
         """
         sites = {site_of(shard.device) for shard in shards if shard.job == job}
         later = (each.fault for each in self.injector.history if each.began_s > since_s)
-        is_hit = max(self.broken_s, self._found_broken_s) > since_s
+        found_s = (at_s for (name, _), at_s in self._found_broken_s.items() if job in name)
+        is_hit = max([self.broken_s, *found_s]) > since_s
         return is_hit or any(sites.intersection(fault.sites) for fault in later)
 
     def _was_evicted(self, ended: LoadedShard) -> bool:
@@ -186,10 +190,10 @@ class RunHistory:
         return [client for client in self._clients if client.job == watched.job.id]
 
 
-def _made_room(ended: LoadedShard, newcomers: Sequence[SimulatedWorker]) -> bool:
-    """Whether a worker that has just started on the device of an ended one belongs to a training or another job."""
+def _made_room(ended: LoadedShard, grown: Sequence[SimulatedWorker]) -> bool:
+    """Whether a worker of a training or another job has just started or grown on the device of an ended one."""
     devices = {ended.device, *(f"{site_of(ended.device)}/{name}" for name in ended.assignment.members)}
-    return any(worker.device in devices and ended.job not in worker.job for worker in newcomers)
+    return any(worker.device in devices and ended.job not in worker.job for worker in grown)
 
 
 def _serves(workload: object) -> bool:

@@ -56,7 +56,9 @@ def long_waits(run: RunHistory, watched: WatchedJob) -> Iterator[Finding]:
         way = ways.quickest(demand) if _is_known(run, watched, state, demand) else NO_WAY
         deadline = _earlier(watched.deadlines.get(number), way, state, since_s=since_s, now_s=now_s)
         watched.deadlines[number] = deadline
-        if now_s > deadline.due_s and (number, since_s) not in watched.overdue:
+        # On a ring that serves, requests that have arrived since the wait began take their share of its time.
+        is_queue = job.is_ready and way.words == deadline.way.words and now_s <= since_s + _allowed_s(way)
+        if now_s > deadline.due_s and not is_queue and (number, since_s) not in watched.overdue:
             watched.overdue.add((number, since_s))
             waited = f"{name} has waited {now_s - since_s:.0f} s for {watched.name}"
             better = f"{deadline.way.words} would have taken {deadline.way.seconds:.1f} s"
@@ -122,13 +124,15 @@ def _may_move(job: OwnedJob) -> bool:
     return not (job.confines_prompts or asked.vendors or asked.max_sites or asked.max_price_per_hour is not None)
 
 
+def _allowed_s(way: WayBack) -> float:
+    return WAY_BACK_FACTOR * way.seconds + WAY_BACK_S
+
+
 def _earlier(known: Deadline | None, way: WayBack, state: TrueState, *, since_s: float, now_s: float) -> Deadline:
     """A wait's deadline after another look. A `known` one holds while all memory that it counted on is still there."""
     is_new = known is None or known.since_s != since_s
     # A way that is there at the first look was there when the wait began.
-    due_s = (
-        (since_s if is_new and now_s < since_s + 2 * NOTICED_S else now_s) + WAY_BACK_FACTOR * way.seconds + WAY_BACK_S
-    )
+    due_s = (since_s if is_new and now_s < since_s + 2 * NOTICED_S else now_s) + _allowed_s(way)
     if known is None or is_new or any(state.free_bytes.get(key, 0) < size for key, size in known.free_bytes.items()):
         return Deadline(due_s, since_s, way, state.free_bytes)
     return known if known.due_s <= due_s else Deadline(due_s, since_s, way, state.free_bytes)

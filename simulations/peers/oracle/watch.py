@@ -3,14 +3,16 @@
 1. No client waits much longer than the quickest way back takes: see `simulations.peers.oracle.waits`.
 2. No healthy worker is ended only to load the same layers again.
 3. After the loss of one site, the pause that the status promised is off by at most a factor of two, or by 10 s.
+   Prompts that have queued up since then may add their prefill.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
+from simulations.peers.client_log import ClientLog
 from simulations.peers.oracle.finding import PROMISE, RELOAD, Finding
 from simulations.peers.oracle.history import (
     CALM_S,
@@ -20,7 +22,9 @@ from simulations.peers.oracle.history import (
     WatchedJob,
 )
 from simulations.peers.oracle.waits import long_waits
+from topology.plan import device_of
 from topology.scenario import FaultAction
+from topology.weights.estimate import replay_s
 
 PROMISE_FACTOR, PROMISE_S = 2.0, 10.0
 #: A shorter load is no loss.
@@ -67,17 +71,27 @@ def _broken_promise(run: RunHistory, watched: WatchedJob) -> Iterator[Finding]:
     if loss.began_s > watched.steady_s + NOTICED_S:  # a promise is not about a queue from before the loss
         return
     said = f'the status of {watched.name} said "{survival.line}", but after the loss of {fault.target}'
+    limit_s = _limit_s(promised_s) + _queue_s(watched, clients)
     for client in (client for client in clients if not _is_stranded(run, client.site, lost=fault.sites[0])):
         since_s = max(client.waits_since_s, loss.began_s)
-        if since_s <= loss.began_s + _limit_s(promised_s) and now_s - since_s > _limit_s(promised_s):
+        if since_s <= loss.began_s + _limit_s(promised_s) and now_s - since_s > limit_s:
             yield Finding(PROMISE, f"{said}, {client.name} has waited {now_s - since_s:.0f} s")
     # The status names only its worst loss, so only that one can be too short.
     has_resumed = all(client.token_at_s > loss.began_s + NOTICED_S for client in clients)
     is_worst = fault.sites == (survival.site,) and loss.ended_s == math.inf
     # No promise counts on the memory of another job, which that job leaves only if it finds no place after the loss.
-    has_windfall = any(other is not watched and other.down_since_s < math.inf for other in run.jobs.values())
+    left = (ring for other in run.jobs.values() if other.down_since_s < math.inf for ring in other.rings.values())
+    used = watched.job.plan.needed_bytes.keys() if watched.job.plan else ()
+    has_windfall = any(device_of(shard.key) in used for ring in left for stage in ring for shard in stage.shards)
     if is_worst and has_resumed and not has_windfall and promised_s > _limit_s(now_s - loss.began_s):
         yield Finding(PROMISE, f"{said}, it answered within {now_s - loss.began_s:.0f} s")
+
+
+def _queue_s(watched: WatchedJob, clients: Sequence[ClientLog]) -> float:
+    """The time in which the job's ring prefills the open texts beyond those that its promise was for."""
+    job = watched.job
+    tokens = sum(request.prompt_tokens for client in clients for request in client.open) - watched.promised_positions
+    return replay_s(job.plan, tokens) if job.is_ready and job.plan is not None and tokens > 0 else 0.0
 
 
 def _is_stranded(run: RunHistory, site: str, *, lost: str) -> bool:

@@ -130,7 +130,7 @@ class ServingLoop(StepLoop):
         """
         self._worker.devices = (self._worker.device, *(f"{self._worker.site}/{name}" for name in assignment.members))
         if broken := self._worker.world.broken.intersection(self._worker.devices):
-            self._worker.world.tried_broken |= broken
+            self._worker.world.tried_broken |= {(self._worker.job, device) for device in broken}
             raise WorkerError("the device does not answer")
         if assignment.start == assignment.end == 0 and self._worker.world.draft_model:
             return HashDraftBackend(self._worker, assignment)
