@@ -67,7 +67,7 @@ from topology.search.rings.objective import (
 from topology.search.rings.pareto import Archive
 from topology.search.site_search import LISTED_SITES, MAX_WORK, SearchOutcome, SiteSearch
 from topology.snapshot import Snapshot
-from topology.weights.rules import is_clearly_sooner
+from topology.weights.rules import is_clearly_sooner, is_stopgap
 
 __all__ = ["PlanRequest", "Solution", "gain", "solve", "with_quickest_ring"]
 
@@ -95,6 +95,8 @@ def solve(
 
 
 def _is_as_good(free: Solution, rented: Solution, request: PlanRequest) -> bool:
+    if request.constraints.rebalance and is_stopgap(waiting_s(request, rented), waiting_s(request, free)):
+        return False  # the job moves once the weights have arrived
     figure = partial(streamed_value, model=request.model, goal=request.goal, streams=request.streams)
     return is_as_good(free.chosen, rented.chosen, request.goal, figures=(figure(free.chosen), figure(rented.chosen)))
 

@@ -253,7 +253,8 @@ class RingPlanner:
         held = self._held_bytes(smallest(ring.parked_plan or present)) if present and holds else {}
         self._preliminary = self._view.recent().preliminary
         snapshot = self._usable(avoid, taken).with_freed(held).with_freed(freed)
-        snapshot = self._beside_rivals(snapshot) if present and not ring.is_ready else snapshot
+        if present and not (ring.is_ready and len(present.standbys) >= constraints.standbys):
+            snapshot = self._beside_rivals(snapshot)
         try:
             found = None if terms.context else self._take_fallback(info, snapshot)
             found = found or await self._partition(info, snapshot, constraints, previous, terms=terms)
@@ -314,7 +315,7 @@ class RingPlanner:
         job, lost = self._ring.job, self._losses.sites(trio.current_time())
         places = {place for other in self.rival_fallbacks() for each in other for place in each.lost}
         loss = Loss.of({place for place in places if site_of(place) in lost or not self._view.alive(site_of(place))})
-        has_room = any(loss.hits(each.lost) for each in job.fallback_memory)
+        has_room = self._ring.is_ready or any(loss.hits(each.lost) for each in job.fallback_memory)
         rivals = self.rival_fallbacks(ahead_of=None if has_room else bool(job.asked.survive))
         return beside_fallbacks(snapshot, loss, rivals)
 
