@@ -265,7 +265,7 @@ class Assignment:
     def same_shard(self, other: Assignment) -> bool:
         """Whether a backend loaded for this assignment can also serve `other` and keep its KV caches.
 
-        The epoch and the number of stages do not matter.
+        The ring, the epoch and the number of stages do not matter.
         """
         layers = (self.start, self.end, self.shard.vocabulary) == (other.start, other.end, other.shard.vocabulary)
         return layers and self.memory_bytes <= other.memory_bytes and self.computes_like(other)
@@ -274,7 +274,7 @@ class Assignment:
         """Whether both assignments compute the layers that they have in common in the same way."""
         names: tuple[str, ...] = ("epoch", "stage", "stages", "start", "end", "vocabulary", "memory_bytes")
         names += ("onward_bytes_per_s", "onward_s", "draft", "drafts", "tells_held", "spare_bytes", "host_bytes")
-        names += ("head", "head_model", "head_content", "member_bytes", "member_spare_bytes")
+        names += ("job", "head", "head_model", "head_content", "member_bytes", "member_spare_bytes")
         theirs = other._flat()
         return self.changed(**{name: theirs[name] for name in names}) == other
 

@@ -10,6 +10,8 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterator
 
+from mesh.daemon.host.leases import LEASE_S
+from mesh.daemon.host.retired import RETIRED_S
 from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.crashes import Suspect
 from mesh.daemon.owner.job import OwnedJob
@@ -49,6 +51,7 @@ from simulations.peers.tasks import Tasks
 from simulations.peers.user import MODEL_NAME, RequestOutcome, SimulatedUser
 from simulations.peers.virtual.network import PeerNetwork
 from simulations.peers.workers.floor import WorkerRegistry
+from simulations.peers.workers.process import SimulatedWorker
 from simulations.peers.workers.serving import ServingLoop
 from topology.scenario import FaultAction, MeshScenario
 
@@ -532,7 +535,10 @@ def names_lead_to_their_content(simulation: CheckedRun) -> Iterator[str]:
 
 
 def workers_are_those_of_plans(simulation: CheckedRun) -> Iterator[str]:
-    """The running workers are exactly those of the serving jobs' plans: one for each shard, standby and mirror."""
+    """The running workers are exactly those of the serving jobs' plans: one for each shard, standby and mirror.
+
+    Only retired workers may run beside them.
+    """
     owned = [
         each for site in simulation.sites.values() for each in site.registry or () if isinstance(each, Coordinator)
     ]
@@ -546,10 +552,17 @@ def workers_are_those_of_plans(simulation: CheckedRun) -> Iterator[str]:
     there = Counter(
         (each.job.partition("/")[2], each.name)
         for each in simulation.floor.workers
-        if isinstance(each.loop, ServingLoop)
+        if isinstance(each.loop, ServingLoop) and not _is_retired(simulation, each)
     )
     yield from (f"job {job} has a worker at {name} that it does not use" for job, name in there - planned)
     yield from (f"job {job} has no worker at {name}" for job, name in planned - there)
+
+
+def _is_retired(simulation: CheckedRun, worker: SimulatedWorker) -> bool:
+    """Whether a worker has retired, and its time for that is not over."""
+    peer = simulation.sites[worker.site].peer
+    record = peer and peer._service.load.jobs.by_name.get(worker.job)
+    return bool(record and record.is_retired) and worker.now_s() - worker.renamed_s < RETIRED_S + LEASE_S
 
 
 def nothing_is_left(simulation: CheckedRun) -> Iterator[str]:

@@ -26,7 +26,6 @@ from mesh.config.values import OFF
 from mesh.daemon.host.places import CONNECT_S
 from mesh.daemon.host.prefixes import SitePrefixes
 from mesh.daemon.host.speed_test import TEST_S
-from mesh.daemon.host.workers import WorkerPool
 from mesh.daemon.jobs.appointments import Appointments
 from mesh.daemon.jobs.ids import job_of_ring
 from mesh.daemon.network.relaying import RelayManager, keep_detours
@@ -58,6 +57,7 @@ from simulations.peers.virtual.server import VirtualServer
 from simulations.peers.weights.files import SimulatedFiles
 from simulations.peers.weights.world import WeightsWorld
 from simulations.peers.workers.floor import WorkerRegistry
+from simulations.peers.workers.process import SimulatedPool
 from simulations.peers.workers.states import SimulatedStateExchange
 from topology.snapshot import Site
 from transport.place import LOOPBACK
@@ -245,7 +245,7 @@ class SimulatedSite:
                 exchange=reaching.exchange,
             ) as gossip,
             trio.open_nursery() as nursery,
-            WorkerPool.open(place=LOOPBACK, backends=("tcp",), open_process=open_process) as pool,
+            SimulatedPool.open(place=LOOPBACK, backends=("tcp",), open_process=open_process) as pool,
         ):
             files = None if weights is None else SimulatedFiles(weights, self.name, gossip, self._reaches)
             control = ControlPlane(

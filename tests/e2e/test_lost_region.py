@@ -96,3 +96,26 @@ def test_a_job_with_two_rings_answers_through_a_rolling_upgrade(tiny, order):
             finally:
                 done.set()
             assert answers.result() and all(answer == expected for answer in answers.result())
+
+
+def test_a_job_gets_its_worker_back_at_a_site_that_it_had_gone_on_without(tmp_path):
+    path = shutil.copy(f"{SMOLLM}.Q4_1.gguf", tmp_path / "smol.gguf")
+    device = ("cpu,threads=1,memory=2GiB",)
+    sites = [SiteSpec("home", (DEVICE,)), SiteSpec("b", device), SiteSpec("c", device)]
+    # These KV caches make the worker large enough to retire.
+    constraints = {"context": 8192, "concurrency": 6, "stages": 1, "shards": 1, "rebalance": False}
+    with Fleet(sites, identities=True, own_disks=True) as fleet:
+        wait_converged(fleet, "home", WAIT_S)
+        with mesh.connect(fleet.address("home")) as client:
+            job = client.submit(path, constraints=constraints).wait(4 * WAIT_S)
+            ask = partial(job.generate, "Count: 1, 2, 3,", max_tokens=20, temperature=0)
+            (first,), expected = job.plan.sites, ask().text
+            before = {worker.pid for worker in fleet.workers(first)}
+            fleet.pause(first)
+            assert ask().text == expected
+            (second,) = job.refresh().plan.sites
+            fleet.resume(first)
+            until(lambda: "retires" in fleet.log(first))
+            fleet.kill(second)
+            assert ask().text == expected and job.refresh().plan.sites == (first,)
+            assert {worker.pid for worker in fleet.workers(first)} == before

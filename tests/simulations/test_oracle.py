@@ -5,7 +5,6 @@ from contextlib import closing
 import pytest
 
 import simulations
-from mesh.daemon.host import leases
 from mesh.protocol.survival import SiteLoss, Survival
 from simulations.peers.oracle.finding import PROMISE
 from simulations.peers.oracle.true_state import TrueState
@@ -62,18 +61,22 @@ from simulations.seeds.run import play
         pytest.param(770609, id="a site is lost while spare copies travel, and the owner has the file"),
         pytest.param(770781, id="a site leaves, and the next ring would need the standby's device"),
         pytest.param(770802, id="a successor asks for workers, and does not take over"),
+        pytest.param(730052, id="the only ring that serves follows load, beside another ring's parked worker"),
+        pytest.param(780031, id="a ring moves back to a site that has returned"),
+        pytest.param(780058, id="a further ring needs the layers that other workers have just had"),
+        pytest.param(780166, id="a new standby would take the memory of another job's fallback plan"),
+        pytest.param(780182, id="a crash interrupts a move, which is then repeated"),
+        pytest.param(780241, id="a ring is added where a former owner had one"),
+        pytest.param(780251, id="another job needs the memory of one of two parked workers"),
+        pytest.param(780259, id="a successor counts the owner's last epoch again"),
+        pytest.param(780218, id="a GPU group shrinks its caches while it loads"),
+        pytest.param(780304, id="a job that minimises cost has its weights only at a rented site"),
+        pytest.param(780352, id="long prompts queue up at the slow ring that is left"),
+        pytest.param(780384, id="a worker gets a smaller shard while it loads a large one"),
     ],
 )
 def test_the_oracle_finds_nothing_when(seed):
     assert not play(draw_mesh(seed, 4, 150.0)).wrongs
-
-
-@pytest.mark.long
-def test_the_only_ring_that_serves_keeps_its_workers_although_it_follows_load(monkeypatch):
-    # That ring cannot adopt the worker that a partition has left at its site, because the ring ids differ. If the
-    # worker stays parked for longer, the oracle rightly reports that load, and ends the run before the suspension.
-    monkeypatch.setattr(leases, "_GONE_ON_LEASES", 1)
-    assert not play(draw_mesh(730052, 4, 150.0)).wrongs
 
 
 def two_sites(*faults):

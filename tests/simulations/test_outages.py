@@ -3,6 +3,7 @@
 import pytest
 
 from mesh.daemon.host.leases import LEASE_S, PARKED_S
+from mesh.daemon.host.retired import RETIRED_S
 from simulations.peers.tokens import tokens_of
 from tests.support.simulations.long_answers import PROMPT, TOKENS, long_answer, workers
 from tests.support.simulations.sites import running
@@ -91,15 +92,28 @@ def test_a_pause_ends_parked_workers_at_once():
 @pytest.mark.parametrize("ends", [False, True], ids=["goes on elsewhere", "is cancelled"])
 def test_a_site_that_returns_frees_the_workers_of_a_job_that_needs_them_no_more(ends):
     with running("abc") as mesh:
-        job = mesh.submit()
+        job = mesh.submit({"rebalance": False})
         lost = next(site for site in job.plan.sites if site != "a")
         mesh.begin("cut-off", 40, lost)
         mesh.wait(35)
         assert workers(mesh, lost) and lost not in job.plan.sites
         if ends:
             mesh.cancel("a", job)
-        mesh.until(lambda: not workers(mesh, lost), within_s=30)
+        mesh.until(lambda: not workers(mesh, lost), within_s=30 if ends else 30 + int(RETIRED_S))
         mesh.wait(5)
+
+
+def test_a_job_that_has_gone_on_without_a_site_gets_its_worker_back_after_the_next_loss():
+    with running("abc") as mesh:
+        job = mesh.submit()
+        (first,) = set(job.plan.sites) - {"a"}
+        (second,) = {"b", "c"} - {first}
+        before = workers(mesh, first)
+        mesh.begin("cut-off", 30, first)
+        mesh.wait(60)
+        mesh.begin("power", 1000, second)
+        mesh.wait(5)
+        assert first in mesh.served().plan.sites and mesh.answers("a", job) and workers(mesh, first) == before
 
 
 def test_the_workers_that_a_successor_has_loaded_outlast_the_next_outage():

@@ -43,6 +43,8 @@ class HostedJob:
     yielded_epoch: tuple[int, str] | None = None
     #: Whether gossip has proved that the site which deployed the workers owned the job, although it did not create it.
     is_proven: bool = False
+    #: Whether the record only holds a worker that has left its ring: see `mesh.daemon.host.retired`.
+    is_retired: bool = False
     #: The slots whose workers are parked, and when the job last seemed to need them: see `mesh.daemon.host.leases`.
     parked: set[str] = field(default_factory=set)
     needed_at: float = -math.inf
@@ -67,12 +69,6 @@ class HostedJob:
     def first_owner(self) -> str:
         """The site that first deployed the job here."""
         return self.name.partition("/")[0]
-
-    def expire(self) -> None:
-        """Give the parked workers up, because their memory is wanted."""
-        self.needed_at = -math.inf
-        if self.orphaned_at is not None:
-            self.orphaned_at = -math.inf
 
     def forget_worker(self, slot: str) -> None:
         """Free the reservation of a worker that has ended."""
@@ -134,6 +130,16 @@ class HostedJob:
         """The devices on which a slot's worker computes: its own, and the others of its GPU group."""
         return (device_of(slot), *(self.shards[slot].members if slot in self.shards else ()))
 
+    def while_loading(self, slot: str, then: Assignment) -> Assignment:
+        """A slot's next shard `then`, with the KV caches that a shrinking GPU group keeps until it has loaded."""
+        now = self.shards.get(slot) if slot in self.reserved_bytes else None
+        leaving = 0 if now is None or now.members != then.members else now.member_bytes - then.member_bytes
+        if leaving <= 0:
+            return then
+        return then.changed(
+            member_bytes=then.member_bytes + leaving, member_spare_bytes=then.member_spare_bytes + leaving
+        )
+
     def given_up_bytes(self, device: str, then: Assignment) -> int:
         """Estimate the memory of the layers that a worker serves now but that its next assignment, `then`, omits.
 
@@ -171,6 +177,10 @@ class HostedJobs:
         """Look up a job by its id and its current or former owner."""
         name = f"{owner}/{job}"
         return self._inherited.get(name) or self.by_name.get(name)
+
+    def of_ring(self, ring: str) -> list[HostedJob]:
+        """The records with workers of a ring, under any owner."""
+        return [job for job in self if job.id == ring and job.reserved_bytes and not job.is_retired]
 
     def drop(self, job: HostedJob) -> None:
         """Remove a job from the registry."""

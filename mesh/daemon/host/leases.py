@@ -17,38 +17,38 @@ Rules:
 4. The job's next epoch adopts the parked workers, under whichever site then proves to own the job.
 5. Parked workers end about five minutes after the subscription, which is enough for a router to restart. They stay
    longer while the job fetches weights for a replacement. They end sooner if the site is paused or drained, and 5 s
-   after the site was revoked. They end 15 s after the job has gone on without them, with its whole context: until then
-   it may choose them as its standbys or mirrors. A confined job may have left this site on purpose, so it gets 5 s.
+   after the site was revoked. They retire or end 5 s after the job has gone on without them, with its whole context
+   (`mesh.daemon.host.retired`).
 
 Example: a site's line fails. After 5 s its workers are parked (rule 2). If the line is back after a minute and the job
-still waits, the next epoch adopts them, and loads nothing (rule 4). If the job serves elsewhere by then, they end
-(rule 5).
+still waits, the next epoch adopts them, and loads nothing (rule 4). If the job serves elsewhere by then, they
+retire (rule 5).
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
 import trio
 
 from mesh.daemon.host.hosted import HostedJob, OfJob
+from mesh.daemon.host.retired import RETIRED_S, RetiredWorkers
 from mesh.daemon.host.site_load import SiteLoad
 from mesh.daemon.host.supervisor import WorkerSupervisor
 from mesh.daemon.host.workers import WorkerPool
 from mesh.daemon.jobs.ids import id_is_of, job_of_ring
 from mesh.daemon.jobs.published import PublishedJob
 from mesh.errors import MeshError
+from mesh.protocol.assignment import Assignment
 from mesh.protocol.job_states import ENDED, JobState
 
 #: A recovery subscribes again within milliseconds.
 LEASE_S: Final = 5.0
 #: Long enough for a router to restart.
 PARKED_S: Final = 300.0
-#: A ring plans its standbys and mirrors within so many leases after it serves again.
-_GONE_ON_LEASES: Final = 3
 #: Gossip brings a successor's claim within this time.
 HAND_OVER_S: Final = 2.0
 #: A successor that has asked for workers publishes its claim within this time.
@@ -62,6 +62,7 @@ class Leases:
         self._load = load
         self._pool = pool
         self._supervisor = supervisor
+        self._retired = RetiredWorkers(load, pool)
         #: Returns a job's proven owner and its gossip entry, by id. An owner out of reach has no state in its entry.
         self.owner_of: Callable[[str], tuple[str, PublishedJob] | None] = lambda job: None
         #: Whether a site proves a claim to a job, by the job's id and the site. Another site's claim may be better.
@@ -74,24 +75,50 @@ class Leases:
     async def enforce(self, job: HostedJob, nursery: trio.Nursery) -> None:
         """Apply the rules to one job. Call it each second."""
         now = trio.current_time()
+        if job.is_retired:
+            if now - (job.orphaned_at or 0.0) > RETIRED_S or self._entry_if_parkable(job) is None:
+                await self._supervisor.end_job(job, frozenset())
+            return
         self._prove(job)
         is_racing = job.needed_at > -math.inf and bool(job.parked) and self._is_fetching(job)
         if job.orphaned_at is None:
             job.needed_at = now if is_racing else job.needed_at
             if job.parked and (now - job.needed_at > self.lease_s or not self.may_park):
-                await self._end_parked(job)
+                self.retire(job, job.parked)
+                await self.end_parked(job, frozenset(job.parked))
             return
         entry = self._entry_if_parkable(job) if is_racing or now - job.orphaned_at < PARKED_S else None
         if entry is not None and _needs_workers(entry):
             job.needed_at = now
-        grace_s = self.lease_s * (1 if entry is None or entry.confined else _GONE_ON_LEASES)
-        if now - max(job.orphaned_at, job.needed_at if self.may_park else -math.inf) > grace_s:
+        if now - max(job.orphaned_at, job.needed_at if self.may_park else -math.inf) > self.lease_s:
+            self.retire(job, job.reserved_bytes if entry else ())
             await self._supervisor.end_job(job, frozenset())
         elif entry is not None:
             # Gossip may still say "waiting" of a job whose next epoch has begun here, and is about to subscribe.
             waits = (entry.waiting or entry.waking) and (entry.dormant or entry.epoch) >= job.epoch[0]
             if (waits or now - job.orphaned_at > self.lease_s) and job.parked != job.reserved_bytes.keys():
                 self._park(job, nursery)
+
+    def retire(self, job: HostedJob, slots: Iterable[str]) -> None:
+        """Retire those of a job's workers that may. The caller ends the others."""
+        if (entry := self._entry_if_parkable(job)) is not None and not entry.confined:
+            for slot in sorted(slots):
+                self._retired.retire(job, slot)
+
+    def reuse_worker(self, job: HostedJob, slot: str, wanted: Assignment) -> None:
+        """Give a ring a retired or parked worker of its job for a shard, if one has some of the weights."""
+        owner = job.epoch[1]
+        if slot in job.shards and job.shards[slot].epoch > job.epoch:  # a successor did not know of the last epoch
+            self._pool.forget_epoch(job.name, slot)
+
+        def may_take(other: HostedJob) -> bool:
+            return other.epoch[1] == owner or (self._is_genuine(other) and self._may_have(other, owner))
+
+        self._retired.adopt(job, slot, wanted, may_take)
+
+    async def end_parked(self, job: HostedJob, slots: frozenset[str]) -> None:
+        """End the workers in these slots of a job, unless an epoch has adopted them meanwhile."""
+        await self._supervisor.end_job(job, frozenset(job.reserved_bytes.keys() - (slots & job.parked)))
 
     def note_yield(self, job: str) -> None:
         """Record that this site has yielded a job to another owner, who may thus have its workers at once."""
@@ -116,7 +143,7 @@ class Leases:
     def _may_yet_inherit(self, request: OfJob) -> bool:
         """Whether another owner's workers of the ring are here, which the caller may succeed or get back."""
         jobs = self._load.jobs
-        others = [job for job in jobs if job.id == request.job and job.reserved_bytes]
+        others = jobs.of_ring(request.job)
         if not others or (known := self.owner_of(job_of_ring(request.job))) is None:
             return False
         owner, entry = known
@@ -136,7 +163,7 @@ class Leases:
         addressed = self._load.jobs.find(request)
         if addressed is not None and not (addressed.reserved_bytes or addressed.listeners):
             addressed = None  # an epoch that did not get the workers has left this record
-        for job in (job for job in self._load.jobs if job.id == request.job and job.reserved_bytes):
+        for job in self._load.jobs.of_ring(request.job):
             is_yielded = job.yielded_epoch == job.epoch or self._is_unclaimed(job)
             is_free = addressed is None or (addressed is job and bool(job.parked or is_yielded))
             # The subscription of a machine that has vanished stays open for many seconds.
@@ -199,9 +226,6 @@ class Leases:
             nursery.start_soon(abort, slot, job.shards[slot].epoch)
         job.parked = set(job.reserved_bytes)
         self._load.notify()
-
-    async def _end_parked(self, job: HostedJob) -> None:
-        await self._supervisor.end_job(job, frozenset(job.reserved_bytes.keys() - job.parked))
 
 
 def _needs_workers(entry: PublishedJob) -> bool:

@@ -73,6 +73,7 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         "appointment": FieldBounds(1, MAX_APPOINTMENT_BYTES),
         "only_silent": FieldBounds(0, 1),
         "only_idle": FieldBounds(0, 1),
+        "may_retire": FieldBounds(0, 1),
         "here": FieldBounds(0, 1),
         "wants_weights": FieldBounds(0, 1),
         "preparing": FieldBounds(0, 1),

@@ -120,23 +120,30 @@ class PeerService:
         memory_bytes = own.memory_bytes
         if request.grows:
             memory_bytes += job.given_up_bytes(request.device, own)
+        else:
+            self.leases.reuse_worker(job, request.device, own)
         for other, needed in ({} if request.grows else self.load.capacity.demands(job, request.device, own)).items():
             await self.load.spare.make_space(job, other, needed, progress)
             job = self._admit(request)
         await self._make_space(request, job, request.device, memory_bytes, progress)
+        loading = job.while_loading(request.device, own)
         if not request.grows:
-            job.shards[request.device] = own
+            job.shards[request.device] = loading
         async with self._supervisor.reserved(
             job, request.device, memory_bytes, serves=request.grows, spare_bytes=own.spare_bytes
         ):
             try:
-                return await self._loader.load(own, request, progress)
+                loaded = await self._loader.load(own, request, progress)
             except WorkerError as error:
                 if own.members:
                     self.load.capacity.note_group_failure(request.device, own, str(error))
                 elif is_device_fault(error):
                     self.load.capacity.note_fault(request.device, own.model, error)
                 raise
+        if loading is not own and job.shards.get(request.device) is loading:
+            job.shards[request.device] = own
+            self.load.notify()
+        return loaded
 
     def _check_open(self) -> None:
         if not self.leases.lease_s:
@@ -262,12 +269,14 @@ class PeerService:
                 listener.send_nowait(peer_pb2.WorkerEvent(drop_prefixes=True))
 
     async def release(self, request: peer_pb2.ReleaseRequest) -> None:
-        """Stop the job's local workers, except those on the devices in `request.keep`."""
+        """Stop or retire the job's local workers, except those on the devices in `request.keep`."""
         if self.load.jobs.find(request) is None:
             return
         job = self._admit(request)
         if (shard := job.shards.get(request.failed_group)) is not None and shard.members:
             self.load.capacity.note_group_failure(request.failed_group, shard, request.group_failure)
+        if request.may_retire:
+            self.leases.retire(job, job.reserved_bytes.keys() - request.keep)
         await self._supervisor.end_job(job, frozenset(request.keep))
 
     async def inherit(self, request: peer_pb2.InheritRequest) -> None:
@@ -357,6 +366,7 @@ class PeerService:
     async def run(self) -> None:
         """Forward the workers' events, and enforce their leases. Runs until cancelled."""
         async with trio.open_nursery() as nursery:
+            self.load.spare.end_parked = lambda job, slots: nursery.start_soon(self.leases.end_parked, job, slots)
             nursery.start_soon(self._supervisor.forward_events, nursery)
             nursery.start_soon(self._watch_leases, nursery)
 

@@ -147,6 +147,10 @@ class SiteDevices:
         own = (job.reserved_bytes[slot] for slot in job.parked if device_of(slot) == name)
         return sum(own) + sum(self._elsewhere(job, slot).get(name, 0) for slot in job.parked)
 
+    def parked_on(self, job: HostedJob, name: str) -> frozenset[str]:
+        """The slots of a job's parked workers that hold memory on a device."""
+        return frozenset(slot for slot in job.parked if device_of(slot) == name or name in self._elsewhere(job, slot))
+
     def demands(self, job: HostedJob, slot: str, shard: Assignment) -> dict[str, int]:
         """The bytes that a job needs on other devices for a `shard` in a slot, each to compare with `room_bytes`.
 

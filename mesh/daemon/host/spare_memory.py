@@ -43,6 +43,8 @@ class SpareMemory:
         self._devices = devices
         #: Returns the bytes that tasks hold or wait for, by device.
         self.of_tasks: Callable[[], Mapping[str, int]] = dict
+        #: Begins to end the parked workers in some slots of a job.
+        self.end_parked: Callable[[HostedJob, frozenset[str]], None] = lambda job, slots: None
         self._tasks_bytes: Mapping[str, int] = {}
 
     def lent_bytes(self) -> dict[str, int]:
@@ -122,7 +124,8 @@ class SpareMemory:
                 caches[claim.id] = holders[claim.id]
             elif lacking > sum(caches.values()):
                 lacking -= holders[claim.id]
-                self._jobs.by_name[claim.id].expire()
+                job = self._jobs.by_name[claim.id]
+                self.end_parked(job, self._devices.parked_on(job, device))
         known = self._devices.of(device).device
         kept = max(0, sum(caches.values()) - lacking - int(known.reserve * known.memory_bytes))
         for name in caches if lacking > 0 else ():

@@ -60,8 +60,9 @@ class WorkerSupervisor:
         self._load.capacity.check_capacity(job, slot, memory_bytes)
         before_bytes = job.reserved_bytes.get(slot, 0)
         before_spare = job.spare_bytes.get(slot, 0)
-        # A shrinking worker keeps its old KV caches until loading finishes.
-        leaving_bytes = max(0, min(before_spare, before_bytes - memory_bytes))
+        # A shrinking worker keeps its old KV caches until loading finishes, and first completes any earlier load.
+        kept_bytes = before_bytes if self._pool.is_loading(job.name, slot) else before_spare
+        leaving_bytes = max(0, min(kept_bytes, before_bytes - memory_bytes))
         job.reserved_bytes[slot], job.spare_bytes[slot] = memory_bytes + leaving_bytes, spare_bytes + leaving_bytes
         job.begun[slot] += not serves
         begun = job.begun[slot]

@@ -203,7 +203,7 @@ class WorkerPool:
             return
 
         def is_in_the_way() -> bool:
-            is_useless = not any(_overlaps(each, wanted) for each in worker.loads.values())
+            is_useless = not any(overlaps(each, wanted) for each in worker.loads.values())
             return bool(worker.loads) and is_useless and worker.epoch < wanted.epoch
 
         with trio.move_on_after(_LOAD_GRACE_S):
@@ -289,6 +289,19 @@ class WorkerPool:
         """See `WorkerProcess.forget_epoch`. No error if there is no such worker."""
         if (worker := self._find(job, device)) is not None:
             worker.forget_epoch()
+
+    def is_loading(self, job: str, device: str) -> bool:
+        """Whether a worker has a load to finish, even one that nobody waits for."""
+        return (worker := self._find(job, device)) is not None and bool(worker.loads)
+
+    def is_loaded(self, job: str, device: str) -> bool:
+        """Whether a worker runs, and has no load to finish."""
+        return (worker := self._find(job, device)) is not None and not worker.loads
+
+    def rename(self, job: str, device: str, new_job: str, new_device: str) -> None:
+        """Give a running worker to another job, or another slot of its device. `ps` still shows the first names."""
+        worker = self._workers[new_job, new_device] = self._workers.pop((job, device))
+        worker.job, worker.device = new_job, new_device
 
     async def ping(self, job: str, device: str) -> dict[str, Any]:
         """Ping a worker, which replies with {"steps", "epoch", "pid"} even during a step."""
@@ -396,7 +409,7 @@ def _uses_pytorch(shard: Assignment) -> bool:
     return shard.backend != GGML or (shard.draft is not None and shard.draft.backend != GGML)
 
 
-def _overlaps(one: Assignment, other: Assignment) -> bool:
+def overlaps(one: Assignment, other: Assignment) -> bool:
     """Whether a worker that has loaded one shard may keep some of its weights for the other."""
     has_common_layers = max(one.start, other.start) < min(one.end, other.end)
     is_cut_alike = one.backend != GGML or one.shard.columns == other.shard.columns

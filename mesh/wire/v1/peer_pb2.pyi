@@ -1213,11 +1213,14 @@ class ReleaseRequest(_message.Message):
     KEEP_FIELD_NUMBER: _builtins.int
     FAILED_GROUP_FIELD_NUMBER: _builtins.int
     GROUP_FAILURE_FIELD_NUMBER: _builtins.int
+    MAY_RETIRE_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     failed_group: _builtins.str
     """the device of a GPU group that the job does without from now on, for `mesh doctor`"""
     group_failure: _builtins.str
     """how that group failed"""
+    may_retire: _builtins.bool
+    """the job goes on, and the workers are sound: see mesh.daemon.host.retired"""
     @_builtins.property
     def epoch(self) -> Global___Epoch: ...
     @_builtins.property
@@ -1232,10 +1235,11 @@ class ReleaseRequest(_message.Message):
         keep: _abc.Iterable[_builtins.str] | None = ...,
         failed_group: _builtins.str = ...,
         group_failure: _builtins.str = ...,
+        may_retire: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "failed_group", b"failed_group", "group_failure", b"group_failure", "job", b"job", "keep", b"keep"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "failed_group", b"failed_group", "group_failure", b"group_failure", "job", b"job", "keep", b"keep", "may_retire", b"may_retire"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -21,6 +21,7 @@ from typing import Any, Final
 
 import trio
 
+from mesh.daemon.host.workers import WorkerPool
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.serialization import Decoder, encode
 from mesh.protocol.worker import AliveEvent, CommandReply, Event, FailureEvent, TokenEvent, WorkerPing
@@ -64,8 +65,8 @@ class WorkerWorld:
     #: By `site/device`, the factor by which a device is slower than calibrated; and the devices that have failed.
     slowdowns: dict[str, float] = field(default_factory=dict)
     broken: set[str] = field(default_factory=set)
-    #: The failed devices that a worker has tried to load on. An idle device fails unnoticed.
-    tried_broken: set[str] = field(default_factory=set)
+    #: Each job with a failed device that its worker has tried. An idle device fails unnoticed.
+    tried_broken: set[tuple[str, str]] = field(default_factory=set)
     #: The models that jobs may name.
     models: Sequence[ModelSpec] = (MODEL,)
     #: The rate at which a site's disk feeds all its workers together.
@@ -98,6 +99,17 @@ class WorkerWorld:
     prefix_files: dict[str, PrefixFiles] = field(default_factory=dict)
 
 
+class SimulatedPool(WorkerPool):
+    """The real pool, whose workers are told their new names, because the checks go by those."""
+
+    def rename(self, job: str, device: str, new_job: str, new_device: str) -> None:
+        """See `WorkerPool.rename`."""
+        super().rename(job, device, new_job, new_device)
+        process = self._workers[new_job, new_device]._child.process
+        assert isinstance(process, SimulatedWorker)
+        process.rename(new_job, new_device)
+
+
 class SimulatedWorker:
     """One worker process: implements `mesh.processes.forking.Process`. It ends with its daemon."""
 
@@ -124,6 +136,8 @@ class SimulatedWorker:
         self._reading_until_s = -math.inf
         self.returncode: int | None = None
         self.exited_s = math.inf
+        #: When its site last gave it to another job or slot.
+        self.renamed_s = -math.inf
         self._input, self._output = Input(self._receive, partial(self.exit, 0)), VirtualStdout()
         self.stdin: trio.abc.SendStream | None = self._input
         self.stdout: trio.abc.ReceiveStream | None = self._output
@@ -147,6 +161,11 @@ class SimulatedWorker:
         )
         self.loop = make_loop(self)
         self._report_alive()
+
+    def rename(self, job: str, device: str) -> None:
+        """Follow `WorkerPool.rename`, which a real worker does not notice."""
+        self.world.network.note(f"{self.name} of {self.job} becomes {device} of {job}")
+        self.job, self.name, self.renamed_s = job, f"{self.site}/{device}", self._clock.now_s
 
     # -- as a process
 

@@ -61,6 +61,18 @@ class FakePool:
     def forget_epoch(self, job, device):
         self.forgotten.append((job, device))
 
+    def is_loading(self, job, device):
+        return False
+
+    def is_loaded(self, job, device):
+        return self.shard(job, device) is not None
+
+    def rename(self, job, device, new_job, new_device):
+        self.prepared = [
+            (new_device, each.changed(job=new_job)) if (each.job, name) == (job, device) else (name, each)
+            for name, each in self.prepared
+        ]
+
     async def release(self, job, device):
         self.released.append((job, device))
 

@@ -2,7 +2,6 @@
 
 from contextlib import contextmanager
 
-from mesh.daemon.host.leases import LEASE_S
 from mesh.scenarios import build_scenario
 from simulations.peers.checks import ALWAYS, HEALED
 from simulations.peers.tokens import tokens_of
@@ -60,9 +59,6 @@ class Sites:
             each.job for site in self.sites.values() if site.runs for each in site.registry or () if not each.job.ended
         ]
 
-    def has_parked_workers(self):
-        return any(job.parked for site in self.sites.values() if site.runs for job in site.peer._service.load.jobs)
-
     def served(self):
         """The only job of the mesh, once it is ready and has stayed so."""
         for _ in range(2):
@@ -114,8 +110,6 @@ def running(names=SITES, gib=6.0, **settings):
             mesh.start(names)
             mesh.wait(6)
             yield mesh
-            if mesh.has_parked_workers():  # they stay for three leases, of which the test has waited one
-                mesh.wait(2 * LEASE_S)
             assert not [wrong for check in (*ALWAYS, *HEALED[2:]) for wrong in check(mesh.simulation)]
         finally:
             mesh.close()

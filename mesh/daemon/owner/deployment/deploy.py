@@ -47,6 +47,7 @@ from topology.model import PREFILL_CHUNK
 from topology.network.encodings import coded_bytes
 from topology.placement import disk_sites
 from topology.plan import Plan, Shard, Standby, device_of
+from topology.survival.losses import site_of
 
 #: The name prefix of relayed channels.
 _RELAYED = b"~"
@@ -333,17 +334,20 @@ async def release(
     lost: Collection[str],
     restart: str = "",
     failed_group: Crash | None = None,
+    may_retire: bool = True,
 ) -> None:
     """End the workers of the plan `former` that the plan `following` does not use, and the worker named by `restart`.
 
     Best effort: the workers' leases expire anyway. Sites that are `lost` or have no worker to end are not called.
-    The site of a `failed_group` is told how that GPU group failed.
+    The site of a `failed_group` is told how that GPU group failed. If the workers `may_retire`, the sites keep their
+    weights for a while (`mesh.daemon.host.retired`), except for the site of `restart`.
     """
     kept = {} if following is None else {worker.key: worker for worker in _workers(following)}
     for key in (restart, *_split_groups(former, following or former)):
         kept.pop(key, None)
     sites_to_call = {worker.site for worker in _workers(former) if worker.key not in kept}
-    await _keep_only(view, kept.values(), sites_to_call - set(lost), job, epoch, failed_group=failed_group)
+    sites = {site: may_retire and site != site_of(restart) for site in sites_to_call.difference(lost)}
+    await _keep_only(view, kept.values(), sites, job, epoch, failed_group=failed_group)
 
 
 def _split_groups(former: Plan, following: Plan) -> list[str]:
@@ -358,23 +362,26 @@ async def release_unused(view: ClusterView, plan: Plan, *, job: str, epoch: tupl
 
     Their leases do not expire, because the owner is subscribed to those sites.
     """
-    await _keep_only(view, _workers(plan), {worker.site for worker in _workers(plan)}, job, epoch)
+    await _keep_only(view, _workers(plan), {worker.site: True for worker in _workers(plan)}, job, epoch)
 
 
 async def _keep_only(
     view: ClusterView,
     kept: Collection[WorkerLocation],
-    sites: Iterable[str],
+    sites: Mapping[str, bool],
     job: str,
     epoch: tuple[int, str],
     *,
     failed_group: Crash | None = None,
 ) -> None:
-    """Tell each of the `sites` to end all workers of the job except those in `kept`. Errors are ignored."""
+    """Tell each of the `sites` to end all workers of the job except those in `kept`, and whether they may retire.
+
+    Errors are ignored.
+    """
 
     async def release_at(site: str) -> None:
         keep = [worker.device for worker in kept if worker.site == site]
-        request = peer_pb2.ReleaseRequest(job=job, epoch=wire_epoch(epoch), keep=keep)
+        request = peer_pb2.ReleaseRequest(job=job, epoch=wire_epoch(epoch), keep=keep, may_retire=sites[site])
         if failed_group is not None and failed_group.worker.startswith(f"{site}/"):
             request.failed_group, request.group_failure = failed_group.worker.partition("/")[2], failed_group.cause
         try:

@@ -135,7 +135,7 @@ class JobRings:
         devices = {device_of(shard.key) for shard in plan.shards}
         for other in self:
             if other.ring is not ring and not other.ring.is_placed and devices & other.ring.devices:
-                await other.release_workers(other.ring.plan)
+                await other.release_workers(other.ring.plan, may_retire=True)
 
     def take_over(self, owner: str, quiet_s: float) -> None:
         """Prepare to continue all rings of the lost site `owner`, which was last heard `quiet_s` ago."""

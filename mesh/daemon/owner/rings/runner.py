@@ -286,7 +286,7 @@ class RingRunner:
         """End the ring's workers, after `run` has ended."""
         # After a yield the other owner adopts the workers, or their leases expire.
         if self.serving.handed_over or not self.ring.job.ownership.yielded:
-            await self.release_workers(self.ring.plan)
+            await self.release_workers(self.ring.plan, may_retire=not (self.ring.job.ended or self.ring.error))
         self._eviction.done.set()
         self.released.set()
 
@@ -745,12 +745,14 @@ class RingRunner:
         *,
         restart: str = "",
         failed_group: Crash | None = None,
+        may_retire: bool = False,
     ) -> None:
         """End the workers of the plan `former` that the plan `following` does not use, and the worker `restart`.
 
         This waits up to `PING_DEADLINE_S` for the sites of `following`, which need the memory. The sites that it drops
         are told in the background, since they may be slow. Without `following`, it waits for all sites. Lost sites are
-        never called. The site of a `failed_group` is told how that failed.
+        never called. The site of a `failed_group` is told how that failed. With `following`, workers always
+        `may_retire`.
         """
         if former is None:
             return
@@ -772,6 +774,7 @@ class RingRunner:
             epoch=self.ring.epoch,
             restart=restart,
             failed_group=failed_group,
+            may_retire=may_retire or following is not None,
         )
         if following is not None:
             self._spawn(partial(release_at_sites, lost=skipped.union(following.sites)))
