@@ -256,6 +256,17 @@ def test_the_oldest_of_a_queue_of_prompts_gets_every_second_chunk_and_a_new_one_
     assert order == [1, 2, 1, 3, 1, 4, 1, 2]
 
 
+def test_the_other_chunks_go_to_the_prompt_with_the_least_left():
+    ring = scheduler(requests=8, chunk=4)
+    for name, length in (("a", 80), ("b", 80), ("c", 16), ("d", 80)):
+        ring.enqueue(request(name, length, 5, first=ord(name)))
+    order = []
+    for _ in range(12):
+        answer(ring, work := ring.next())
+        order += work.step.seq_ids
+    assert order[::2] == [1] * 6 and order[1::2] == [3, 2, 4, 3, 3, 3]
+
+
 @pytest.mark.parametrize(
     ("row_s", "later"), [(0.02, [192, 192, 188]), (0.1, [*[64] * 7, 124]), (0.5, [*[16] * 35, 12])]
 )

@@ -416,14 +416,17 @@ class Scheduler:
         """Pick the sequence that gets the next prefill chunk, or that `is_packed` into the present step.
 
         None gets two in a row while others wait. The oldest gets every second one, because with equal turns a queue of
-        long prompts would give all its first tokens at the end. The others take turns, new ones first. A sequence whose
-        prefix another sequence is still computing waits for that.
+        long prompts would give all its first tokens at the end. For the same reason the other turns go to the one with
+        the least left, after a first chunk for each new one. A sequence whose prefix another sequence is still computing
+        waits for that.
         """
         if not self._prefill:
             return None
         oldest = None if is_packed else min(self._prefill, key=lambda seq: seq.preemption_order)
         served = None
-        for seq in sorted(self._prefill, key=lambda seq: (seq is not oldest, seq.entered)):
+        for seq in sorted(
+            self._prefill, key=lambda seq: (seq is not oldest, seq.entered, len(seq.tokens) - seq.position)
+        ):
             if seq.prefix_donor is not None:
                 seq_id, length = seq.prefix_donor
                 other = self._running.get(seq_id)
