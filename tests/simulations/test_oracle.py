@@ -73,6 +73,10 @@ from simulations.seeds.run import play
         pytest.param(780304, id="a job that minimises cost has its weights only at a rented site"),
         pytest.param(780352, id="long prompts queue up at the slow ring that is left"),
         pytest.param(780384, id="a worker gets a smaller shard while it loads a large one"),
+        pytest.param(770697, id="an overloaded Mac is the only ring that is left"),
+        pytest.param(780442, id="two workers on different devices are killed while they load"),
+        pytest.param(780452, id="twenty prompts have queued up during a load"),
+        pytest.param(780474, id="a transfer is replaced by another, long after a device has failed"),
     ],
 )
 def test_the_oracle_finds_nothing_when(seed):

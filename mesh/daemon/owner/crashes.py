@@ -16,7 +16,7 @@ the first of these suspects that it can do without:
   (`LiveEpoch.group_failure`) the job does without groups, until a GPU of that site fails to load by itself too.
 - Any other option with which the job has answered is no suspect.
 - A forced KV format or forced shards end the search: the error names the option. A forced backend is passed over.
-- SIGKILL and SIGTERM come from outside, mostly for lack of memory. They count only while loading, against the device.
+- SIGKILL and SIGTERM come from outside, mostly for lack of memory. They count only while loading, and by device.
 - When a device is left out, the options return whose absence did not stop the same crash.
 - The fallbacks are part of the job's record, so they outlast a restart and a change of owner.
 """
@@ -155,8 +155,9 @@ class CrashRecord:
 
     def repeats(self, ring: str, crash: Crash) -> bool:
         """Count a ring's crash, and return whether it calls for a fallback."""
-        self._counts[ring, crash.ending] += 1
-        return crash.ending == GROUP or self._counts[ring, crash.ending] >= REPEATS
+        kind = f"{crash.ending} {device_of(crash.worker)}" if crash.is_external else crash.ending
+        self._counts[ring, kind] += 1
+        return crash.ending == GROUP or self._counts[ring, kind] >= REPEATS
 
     def candidates(self, crash: Crash, plan: Plan, asked: Constraints) -> Iterator[Fallbacks]:
         """The fallbacks to plan with, in order."""

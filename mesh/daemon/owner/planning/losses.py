@@ -67,6 +67,8 @@ class RingLosses:
         self._device_refusals: Counter[str] = Counter()
         #: The device whose worker has died since the last deployment that succeeded.
         self.died_on = ""
+        #: When a deployment last failed.
+        self.failed_at = 0.0
 
     def note(self, loss: Loss, now: float, *, excused: bool, persists: bool = False) -> LossVerdict:
         """Count a failure of the ring, and decide whether the job backs off or fails.
@@ -80,7 +82,7 @@ class RingLosses:
         self.missed |= loss.sites
         if isinstance(loss, DeployFailure) and not excused:
             error = loss.shard.error
-            self._failures += 1
+            self._failures, self.failed_at = self._failures + 1, now
             self.no_way = error if isinstance(error, NoWay) else None
             device, is_broken = device_of(loss.shard.worker), isinstance(error, WorkerError) and not is_fenced(error)
             times = MAX_REFUSALS if is_broken and device and device == self.died_on else 1

@@ -60,7 +60,7 @@ from topology.weights.rules import (
 
 logger = logging.getLogger(__name__)
 
-#: For this long a transfer has no rival on the devices and sites where workers have failed to start. Those have the
+#: For this long after workers have failed to start, a transfer has no rival on their devices and sites. Those have the
 #: weights, so they would win each race, fail again, and interrupt the transfer each time.
 REFUSED_S: Final = 60.0
 
@@ -204,7 +204,7 @@ class Race:
         Also when sites or their free memory have changed, and when a line has proved much slower than was assumed.
         """
         ring, again_at = self._ring, trio.current_time() + AGAIN_S
-        seen, refused_until = self._usable(), trio.current_time() + REFUSED_S
+        seen, refused_until = self._usable(), self._losses.failed_at + REFUSED_S
         assumed_s = estimate(self._view.recent(), ring, live.plan).transfer.seconds
         while live.is_loading:
             await trio.sleep(LOOK_S)
