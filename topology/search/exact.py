@@ -122,16 +122,15 @@ class Exact:
 
     def compromises(self) -> list[Candidate]:
         """Plans between the one with the quickest typical request and the one with the quickest token."""
-        self._limit_s = math.inf
         request = self.assembler.request
         longer = (request._replace(passes=factor * max(request.passes, 1)) for factor in _LONGER_ANSWERS)
-        return [plan for work in longer for plan in self._contenders(self._run(work, np.add))]
+        return [plan for work in longer for plan in self._least(work, tokens=work.passes)]
 
-    def _least(self, work: Work) -> list[Candidate]:
-        """The plans that take the least time for this work, or as much within noise."""
+    def _least(self, work: Work, tokens: float = 1.0) -> list[Candidate]:
+        """The plans that take the least time for this work, or as much within noise. It decodes so many `tokens`."""
         # A quick pass over a few groups gives a bound that prunes most others.
         self._few = True
-        self._limit_s = min(self._run(work, np.add).totals.values(), default=math.inf) * (1 + NOISE)
+        self._limit_s = min(self._run(work, np.add).totals.values(), default=math.inf) * (1 + NOISE) / tokens
         self._few = False
         self._choices.clear()
         return self._contenders(self._run(work, np.add))
@@ -299,7 +298,9 @@ class Exact:
         if self._goal in RATES and len(sites) > 1:  # such a stage would be slower than a whole ring of single devices
             slowest_s = max(bound_s for group, bound_s in self._bounds.items() if sum(group) == 1)
             return self._bounds[vector] <= self.layers * slowest_s
-        return self._bounds[vector] + (self.layers - 1) * min_s <= self._limit_s
+        others = [node for kind, count in zip(self.kinds, vector, strict=True) for node in kind[count:]]
+        least_layers = max(1, self.layers - self.assembler.max_layers(others))
+        return least_layers * self._bounds[vector] + (self.layers - least_layers) * min_s <= self._limit_s
 
     def _may(self, vector: Vector, *, first: bool, last: bool) -> bool:
         if sum(vector) + (not first) + (not last) > sum(self.counts):

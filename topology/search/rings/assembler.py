@@ -311,7 +311,7 @@ class Assembler:
         key = (group, policy, first, last)
         if key not in self._ladders:
             steps: list[Fit] = []
-            layers, maximum = 0, self._max_layers(group, self._least_layer_bytes)
+            layers, maximum = 0, self.max_layers(group)
             while layers <= maximum:
                 self.work += 1
                 each = self._fit(group, policy, first, last, layers)
@@ -325,7 +325,11 @@ class Assembler:
             self._ladders[key] = tuple(steps)
         return self._ladders[key]
 
-    def _max_layers(self, group: Group, layer_bytes: int) -> int:
+    def max_layers(self, nodes: Sequence[Node]) -> int:
+        """An upper bound on the layers that some devices hold, in any stages."""
+        return self._max_layers(nodes, self._least_layer_bytes)
+
+    def _max_layers(self, group: Sequence[Node], layer_bytes: int) -> int:
         """An upper bound on the layers of a size that fit into a device group's memory, however its work is split."""
         return min(sum(node.usable_bytes for node in group) // layer_bytes, self.model.layers)
 
