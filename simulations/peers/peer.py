@@ -319,7 +319,7 @@ class SimulatedSite:
                 stale=self.stale.append,
                 # A job's owner may begin anew with parked workers, as with none.
                 hosts=lambda request: (job := control.load.jobs.find(request)) is not None and not job.parked,
-                owns=lambda site, ring: job_of_ring(ring) in (self._world.sites[site].registry or ()),
+                owns=lambda site, ring: self._world.sites[site].owns(job_of_ring(ring)),
             )
             await nursery.start(self._server.run)
             if switch is not None:

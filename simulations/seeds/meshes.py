@@ -95,11 +95,13 @@ def draw_mesh(
     if SYMMETRIC in behind.values():  # such sites need the hub as a relay, which the goals' plans did not know
         document["jobs"] = plain_jobs
     settings |= {user: chance.random() < FURTHER_USERS for user in ("poisons", "trains", "tasks")}
+    document["load"] = [
+        load for job, plan in zip(jobs, plans, strict=True) for load in _loads(chance, job, plan, names)
+    ]
     return {
         "duration": seconds(faulty_s),
         "simulator": settings_table(SimulatorSettings(seed, routers=behind, **settings)),
-        **document,
-        "load": [load for job, plan in zip(jobs, plans, strict=True) for load in _loads(chance, job, plan, names)],
+        **_without_misfit(document),
         "faults": [*aimed, *(entry for fault in later for entry in fault.entries())],
     }
 
@@ -129,6 +131,18 @@ def _fitting(chance: random.Random, theme: str, names: Sequence[str]) -> tuple[_
             document["links"] = [{"from": names[0], "to": names[1], "reachable": False}]
         return document, plans
     raise ConfigError(f"no job of the theme {theme!r} fits {len(names)} drawn sites")
+
+
+def _without_misfit(document: _Entry) -> _Entry:
+    """Drop the second job if the first one takes its devices, now that the loads have set the typical requests."""
+    first, *others = document["jobs"]
+    try:
+        if others:
+            scenario = build_scenario(document)
+            list(plan_jobs(scenario.snapshot, scenario.jobs))
+    except PlanError:
+        return document | {"jobs": [first], "load": [each for each in document["load"] if each["job"] == first["name"]]}
+    return document
 
 
 def _with_goals(chance: random.Random, document: _Entry, plans: list[Plan]) -> tuple[_Entry, list[Plan]]:
