@@ -77,6 +77,8 @@ from simulations.seeds.run import play
         pytest.param(780442, id="two workers on different devices are killed while they load"),
         pytest.param(780452, id="twenty prompts have queued up during a load"),
         pytest.param(780474, id="a transfer is replaced by another, long after a device has failed"),
+        pytest.param(780731, id="the first job's load leaves the second job no place"),
+        pytest.param(780735, id="two owners and two rings all choose one device"),
     ],
 )
 def test_the_oracle_finds_nothing_when(seed):

@@ -150,7 +150,8 @@ class Leases:
         if (addressed := jobs.find(request)) is not None:
             return request.epoch.owner == owner != addressed.epoch[1] and not addressed.listeners
         is_parked = any(job.parked for job in others)  # in an outage, each side may have had owners of its own
-        return is_parked or not entry.state or request.epoch.owner in (owner, *entry.successors)
+        is_rival = self.has_claim(job_of_ring(request.job), request.epoch.owner)  # one of the two is about to yield
+        return is_parked or is_rival or not entry.state or request.epoch.owner in (owner, *entry.successors)
 
     def _hand_over(self, request: OfJob) -> None:
         """Do what `hand_over` can do now.

@@ -114,7 +114,8 @@ class FallbackPlans:
             found = self._plans[need.loss] = await self._beside_rivals(need, info, plan, snapshot)
             if need.takers and self._disks(snapshot, found.model).transfer(found.stages).lacking_bytes:
                 mesh = before_loss(snapshot, need.gone)
-                memo.uncopied = await self._planning.fallback(info, plan, mesh, is_copied=False)
+                with suppress(TopologyError):
+                    memo.uncopied = await self._planning.fallback(info, plan, mesh, is_copied=False)
         except TopologyError as error:
             logger.debug("job %s would not survive the loss of %s: %s", self._ring.id, need.loss.name, error)
         except MeshError as error:

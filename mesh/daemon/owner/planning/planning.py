@@ -673,7 +673,10 @@ class RingPlanner:
         restart.
         """
         async with self._aids.turns.take(self._ring):
+            taken = self._taken(only_placed=True)
             found = await self._unless_on_suspect(await self._following(info))
+            if devices_of(found) & (self._taken(only_placed=True) - taken):  # a sibling has gone back to its devices
+                found = await self._following(info)
             if (stopgap := await self.shortened_stopgap(info, found)) is not None:
                 found, self.is_shortened = stopgap, True
             earlier = list(filter(self._view.alive, self._losses.sites(trio.current_time()) - self._losses.absent))

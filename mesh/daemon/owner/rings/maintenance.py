@@ -21,6 +21,7 @@ from mesh.daemon.owner.deployment.migration import (
     Migration,
     displaced_standbys,
     finish_answers,
+    is_urgent,
     prepare_migration,
     taken_over_by_mirrors,
 )
@@ -110,10 +111,7 @@ class Maintenance:
         """
         while True:
             plan, cause = await self._moves.wait(info)
-            # A site that leaves will not wait for a long load, so the ring must not give up its standbys for one.
-            is_slow = estimate(live.view.recent(), live.ring, plan, loaded=live.plan.stages).seconds > LEAVING_LOAD_S
-            at_risk = [each.key for each in displaced_standbys(live.plan, plan) if is_slow]
-            if (mirrored := taken_over_by_mirrors(live, at_risk)) is not None:
+            if (mirrored := taken_over_by_mirrors(live, _standbys_at_risk(live, plan))) is not None:
                 return mirrored, cause, True
             with live.ring.moving(cause.change, plan):
                 if cause.how != DRAIN and not await self._context.control.can_reload():
@@ -220,6 +218,15 @@ class Maintenance:
         plan = prepared.plan if all(map(live.view.alive, prepared.plan.sites)) else live.plan
         # An intermediate plan has other layer ranges than both ends, and so other spare bytes.
         await _switch(live, plan if plan.elastic is None else resized(plan, CacheSize.of(plan)), cause)
+
+
+def _standbys_at_risk(live: LiveEpoch, following: Plan) -> list[str]:
+    """The standbys that a move would give up for a load that is too long for a site that leaves."""
+    displaced = [each.key for each in displaced_standbys(live.plan, following)]
+    if not (displaced and is_urgent(live.view, live.plan)):
+        return []
+    load_s = estimate(live.view.recent(), live.ring, following, loaded=live.plan.stages).seconds
+    return displaced if load_s > LEAVING_LOAD_S else []
 
 
 async def _switch(live: LiveEpoch, plan: Plan, cause: Cause) -> None:
