@@ -79,6 +79,8 @@ from simulations.seeds.run import play
         pytest.param(780474, id="a transfer is replaced by another, long after a device has failed"),
         pytest.param(780731, id="the first job's load leaves the second job no place"),
         pytest.param(780735, id="two owners and two rings all choose one device"),
+        pytest.param(780558, id="a ring waits for the memory of its sibling's worker"),
+        pytest.param(780837, id="an owner waits for the memory of its rival's worker"),
     ],
 )
 def test_the_oracle_finds_nothing_when(seed):

@@ -120,12 +120,16 @@ class PeerService:
         memory_bytes = own.memory_bytes
         if request.grows:
             memory_bytes += job.given_up_bytes(request.device, own)
-        else:
-            self.leases.reuse_worker(job, request.device, own)
+
+        def reuse() -> None:
+            if not request.grows and self.load.jobs.find(request) is job and job.epoch == own.epoch:
+                self.leases.reuse_worker(job, request.device, own)
+
+        reuse()
         for other, needed in ({} if request.grows else self.load.capacity.demands(job, request.device, own)).items():
             await self.load.spare.make_space(job, other, needed, progress)
             job = self._admit(request)
-        await self._make_space(request, job, request.device, memory_bytes, progress)
+        await self._make_space(request, job, request.device, memory_bytes, progress, reuse=reuse)
         loading = job.while_loading(request.device, own)
         if not request.grows:
             job.shards[request.device] = loading
@@ -191,13 +195,21 @@ class PeerService:
             yield
 
     async def _make_space(
-        self, request: peer_pb2.PrepareRequest, job: HostedJob, slot: str, memory_bytes: int, progress: ProgressListener
+        self,
+        request: peer_pb2.PrepareRequest,
+        job: HostedJob,
+        slot: str,
+        memory_bytes: int,
+        progress: ProgressListener,
+        *,
+        reuse: Callable[[], None] = lambda: None,
     ) -> None:
         """Wait until other jobs have released enough spare memory for a worker.
 
         Raises PlanError on timeout, and WorkerError if the epoch has ended meanwhile.
         """
-        if await self.load.spare.make_space(job, slot, memory_bytes, progress) and self._admit(request) is not job:
+        has_waited = await self.load.spare.make_space(job, slot, memory_bytes, progress, reuse)
+        if has_waited and self._admit(request) is not job:
             raise WorkerError(f"job {request.job} has ended at {self.site} while it waited for memory")
 
     async def publish(self, request: peer_pb2.PublishRequest) -> peer_pb2.Published:

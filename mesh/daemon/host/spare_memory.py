@@ -69,15 +69,24 @@ class SpareMemory:
         found = {job.name: job.spare_on(device) + self._devices.parked_bytes(job, device) for job in self._jobs}
         return {name: size for name, size in found.items() if size}
 
-    async def make_space(self, job: HostedJob, slot: str, memory_bytes: int, progress: ProgressListener) -> bool:
+    async def make_space(
+        self,
+        job: HostedJob,
+        slot: str,
+        memory_bytes: int,
+        progress: ProgressListener,
+        reuse: Callable[[], None] = lambda: None,
+    ) -> bool:
         """Reclaim other jobs' spare memory until a worker of `job` fits. Returns whether the call had to wait.
 
         Returns at once if even all spare memory would not be enough. A wait longer than `REMIND_S` is reported to
-        `progress`. Raises PlanError after `RECLAIM_S`.
+        `progress`. `reuse` may put a parked worker into the slot before it would be ended. Raises PlanError after
+        `RECLAIM_S`.
         """
         device, began = device_of(slot), trio.current_time()
         reminded: float | None = None
         while True:
+            reuse()
             holders = self._holders(device)
             holders.pop(job.name, None)
             lacking = memory_bytes - self._devices.room_bytes(job, slot)
