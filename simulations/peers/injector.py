@@ -161,8 +161,9 @@ class VirtualInjector:
     def _ends_peer(self, fault: TimedFault, name: str) -> bool:
         if fault.device or fault.is_link or name not in fault.sites:
             return False
-        if fault.action is FaultAction.RENUMBER:  # the others would not find the hub again
-            return fault.strength > 0.5 and name != self._mesh.identities.hub
+        if fault.action is FaultAction.RENUMBER:  # only a site that reaches the hub at its old address is found again
+            hub = self._mesh.identities.hub
+            return fault.strength > 0.5 and name != hub and (name, hub) in self._mesh.network.latency_s
         return fault.action in _ENDING
 
     def _flap(self, injected: InjectedFault, is_cut: bool) -> None:

@@ -238,9 +238,9 @@ def _is_in_place(candidate: Candidate, previous: Plan) -> bool:
 def _stopgap(
     chosen: Candidate, candidates: Sequence[Candidate], estimate: Callable[[Sequence[Stage]], Estimate]
 ) -> Candidate | None:
-    """The candidate that answers first, if users should not wait for the transfer of the `chosen` one (rule 2)."""
+    """The candidate that answers first, if users should not wait for the weights of the `chosen` one (rule 2)."""
     awaited = estimate(chosen.stages)
-    if not is_stopgap(0.0, awaited.transfer.seconds):
+    if not is_stopgap(0.0, awaited.seconds):
         return None
     answers_s = [(estimate(each.stages).wait_s + each.request_s, each) for each in candidates]
     own_s, first = min(answers_s, key=lambda answer: answer[0], default=(math.inf, None))

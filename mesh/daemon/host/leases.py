@@ -144,8 +144,10 @@ class Leases:
         """Whether another owner's workers of the ring are here, which the caller may succeed or get back."""
         jobs = self._load.jobs
         others = jobs.of_ring(request.job)
-        if not others or (known := self.owner_of(job_of_ring(request.job))) is None:
+        if not others:
             return False
+        if (known := self.owner_of(job_of_ring(request.job))) is None:  # the former owner's claim may be gone first
+            return jobs.find(request) is None
         owner, entry = known
         if (addressed := jobs.find(request)) is not None:
             return request.epoch.owner == owner != addressed.epoch[1] and not addressed.listeners

@@ -6,7 +6,7 @@
 | `PathChange` | `StartEpoch` | the same, with fresh predictions |
 | `StaleHoldings` | `StartEpoch` | the same; this time the workers are asked what they hold |
 | `RingLoss` | `Recover` | the same with standbys promoted, where they replace all that is lost; else a new one |
-| `RingLoss` during a drain | `Recover` | without standbys, the plan that is loading already, if it has lost nothing |
+| `RingLoss` during a move | `Recover` | without standbys, the plan that is loading already, if it has lost nothing |
 | `DeployFailure` | `Recover` | the same if only a new path has failed; else a new one |
 | either, by a crash | `Restart` | the same, or the fallback that `mesh.daemon.owner.crashes` has chosen |
 | one loss too many | `RetryLater` if the job may wait and the cause may pass, else `FailJob` | a new one |
@@ -36,8 +36,10 @@ from mesh.daemon.owner.deployment.outcomes import (
 )
 from mesh.daemon.owner.planning.capacity import turn_s
 from mesh.daemon.owner.planning.losses import LossVerdict, worth_another_try
+from mesh.daemon.owner.planning.trials import devices_of
 from mesh.errors import MeshError, PlanError, is_without_source
 from topology import Plan
+from topology.plan import device_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +176,7 @@ def _failover(loss: RingLoss, epoch: EndedEpoch) -> EpochSpec:
     elif loss.replaceable_worker:
         plan = epoch.final_plan.promoted({loss.replaceable_worker})
     target = epoch.preloaded
-    if plan is None and loss.sites and target is not None and epoch.lost_sites.isdisjoint(target.sites):
+    if plan is None and target is not None and epoch.lost_sites.isdisjoint(target.sites) and _escapes(target, loss):
         # The planner would take the memory of its half-loaded workers for another job's.
         return EpochSpec(target.promoted(epoch.lost_sites), reuse_channels=True)
     return EpochSpec(
@@ -184,3 +186,9 @@ def _failover(loss: RingLoss, epoch: EndedEpoch) -> EpochSpec:
         reuse_channels=bool(loss.sites or loss.hung_worker or loss.replaceable_worker),
         restart_worker=loss.hung_worker,
     )
+
+
+def _escapes(target: Plan, loss: RingLoss) -> bool:
+    """Whether a loss has a known place, and the `target` of a move does without the device of an accused worker."""
+    is_left = bool(loss.accused_worker) and device_of(loss.accused_worker) not in devices_of(target)
+    return bool(loss.sites) or is_left

@@ -110,7 +110,7 @@ class LiveEpoch:
         now = trio.current_time()
         self.epoch = ring.epoch
         self.plan = plan
-        #: The plan whose workers load beside the ring, so that it can leave a drained site.
+        #: The plan whose workers load beside the ring, for a move.
         self.preloaded: Plan | None = None
         #: When the ring began to serve; infinite until then.
         self.ready_at = math.inf

@@ -32,7 +32,7 @@ from mesh.daemon.owner.deployment.layer_migration import inputs, migrate_layers,
 from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
 from mesh.daemon.owner.deployment.standbys import Addresses, Standbys, spare
 from mesh.daemon.owner.requests.request import Request
-from mesh.errors import MeshError
+from mesh.errors import MeshError, WorkerError
 from mesh.protocol.assignment import assignments
 from mesh.protocol.sequences import LASTING_PROTOCOL
 from mesh.protocol.stage_changes import extends, lacking
@@ -69,8 +69,8 @@ async def prepare_migration(
     """Preload the new shards of `following`, which tasks in `nursery` keep alive, and let them catch up with the ring.
 
     If a device lacks the memory for both its old and new layers, `in_steps` returns an intermediate plan. Otherwise
-    that device loads its layers at the switch. Unless the ring `must` move, it stays if a new device fails to load.
-    `on_load` gets `following` with the names of the workers that are about to load it.
+    that device loads its layers at the switch. Unless the ring `must` move, it stays if a new device fails to load, or
+    a GPU group fails to start. `on_load` gets `following` with the names of the workers that are about to load it.
     """
     plan = present.plan
     freeing = memory_freeing_step(plan, following) if in_steps else None
@@ -79,6 +79,7 @@ async def prepare_migration(
     ):  # the stage that gives layers, and the one that takes them
         return Migration(freeing)
     late: list[str] = []
+    failed_groups: list[str] = []
     addresses = dict(present.addresses)
     migrated = await migrate_layers(present, following)
     beside_it = beside(following, plan, migrated)
@@ -91,6 +92,8 @@ async def prepare_migration(
         except (MeshError, trio.TooSlowError) as error:
             logger.info("%s is not loaded yet: %s", standby.key, error)
             late.append(standby.key)
+            if isinstance(error, WorkerError) and beside_it.stages[standby.stage].is_group:
+                failed_groups.append(standby.key)
 
     new = {shard.key for shard in _new(beside_it, plan)} - migrated
     async with trio.open_nursery() as loading:
@@ -98,7 +101,7 @@ async def prepare_migration(
             for rank, shard in enumerate(stage.workers):
                 if shard.key in new:
                     loading.start_soon(load, Standby(shard.site, shard.device, number, rank, shard.memory_bytes))
-    if not must and set(map(device_of, late)) - {device_of(shard.key) for shard in plan.shards}:
+    if not must and (failed_groups or set(map(device_of, late)) - {device_of(shard.key) for shard in plan.shards}):
         return Migration(plan)
     caught_up = await _catch_up(present, coming, addresses, new.difference(late))
     ready = [stage.rank0.key for stage in beside_it.stages if not any(shard.key in late for shard in stage.shards)]

@@ -13,6 +13,7 @@ from mesh.daemon.owner.deployment.outcomes import (
     RingLoss,
 )
 from mesh.daemon.owner.deployment.routes import NoWay
+from mesh.daemon.owner.planning.move_rules import doubted_s
 from mesh.errors import (
     JobFailed,
     MeshError,
@@ -65,6 +66,8 @@ class RingLosses:
         self._failures = 0
         self._refusals: Counter[str] = Counter()
         self._device_refusals: Counter[str] = Counter()
+        #: For each device that has been refusing: in how many recoveries, and when it last was.
+        self._broken: dict[str, tuple[int, float]] = {}
         #: The device whose worker has died since the last deployment that succeeded.
         self.died_on = ""
         #: When a deployment last failed.
@@ -87,7 +90,10 @@ class RingLosses:
             device, is_broken = device_of(loss.shard.worker), isinstance(error, WorkerError) and not is_fenced(error)
             times = MAX_REFUSALS if is_broken and device and device == self.died_on else 1
             self._refusals[loss.shard.site] += times * (is_broken or isinstance(error, PlanError | ModelError))
+            was_refusing = device in self.refusing_devices
             self._device_refusals[device] += times * is_broken
+            if device in self.refusing_devices and not was_refusing:
+                self._broken[device] = self._broken.get(device, (0, 0.0))[0] + 1, now
             needs_absent = is_without_source(error) and bool(self.absent)
             if needs_absent or self._failures >= MAX_ATTEMPTS or not (persists or worth_another_try(error)):
                 return LossVerdict(fatal=loss.shard)
@@ -160,6 +166,10 @@ class RingLosses:
     def refusing_devices(self) -> frozenset[str]:
         """The devices on which workers have failed to start."""
         return frozenset(device for device, times in self._device_refusals.items() if times >= MAX_REFUSALS)
+
+    def doubted_devices(self, now: float) -> frozenset[str]:
+        """The devices that were refusing not long ago: rule 10 of `move_rules`."""
+        return frozenset(device for device, (times, at) in self._broken.items() if now < at + doubted_s(times))
 
     def exclusions(self) -> list[tuple[frozenset[str], frozenset[str]]]:
         """The sites and the devices to try a plan without, in this order, after workers have failed to start.

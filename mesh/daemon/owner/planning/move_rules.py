@@ -68,6 +68,8 @@ Checking
    of prompts or trips, may be that much slower.
 10. Devices that have lost a trial get no other for half an hour, and for twice as long after each further loss. They
     get one sooner if the ring becomes slower than it was on them.
+    A GPU on which workers have failed to start is *doubted* for ten minutes, and twice as long each further time. It
+    joins no GPU group at the ring's sites then, because a group may load only after the ring's workers have ended.
 
 Exceptions
 ----------
@@ -202,3 +204,8 @@ def has_lost(plan: Plan, pace: Pace, former: Plan, former_pace: Pace, planned_sl
 def shunned_s(lost_trials: int) -> float:
     """Rule 10: for how long devices get no trial after they have lost so many in a row."""
     return SHUNNED_S * 2.0 ** (lost_trials - 1)
+
+
+def doubted_s(failures: int) -> float:
+    """Rule 10: for how long a GPU is doubted after so many recoveries have had to do without it."""
+    return LASTS_S * 2.0 ** min(failures - 1, 10)

@@ -126,6 +126,8 @@ class Moves:
         self._began_s = 0.0
         #: The free memory in which a ring with too short a context has last looked for room.
         self._searched: dict[str, int] = {}
+        #: The doubted GPUs that a plan has done without.
+        self._left_out: frozenset[str] = frozenset()
 
     async def wait(self, info: ModelInfo) -> tuple[Plan, Cause]:
         """Wait until the ring should migrate. Returns the next plan, and the cause of the migration."""
@@ -279,7 +281,18 @@ class Moves:
         shunned |= set(map(device_of, self._ring.standbys.failed)) - devices_of(plan)
         if cause.change is Change.SPEED:
             shunned |= self._held_for_siblings(cause) - devices_of(plan)
-        return await self._planning.elsewhere(info, must=False, terms=terms, shunned=shunned)
+        following = await self._planning.elsewhere(info, must=False, terms=terms, shunned=shunned)
+        if doubted := self._doubted_members(plan, following):
+            self._left_out = doubted
+            return await self._planning.elsewhere(info, must=False, terms=terms, shunned=shunned | doubted)
+        return following
+
+    def _doubted_members(self, plan: Plan, following: Plan) -> frozenset[str]:
+        """All doubted GPUs (rule 10), if one of them would join a group at a site of the ring; else none."""
+        doubted = self._losses.doubted_devices(trio.current_time()) - devices_of(plan)
+        groups = (stage for stage in following.stages if stage.is_group and stage.rank0.site in plan.sites)
+        members = (device_of(shard.key) for stage in groups for shard in stage.shards)
+        return frozenset() if doubted.isdisjoint(members) else doubted
 
     def _held_for_siblings(self, cause: Cause) -> frozenset[str]:
         """The devices that other rings have just left (rule 8). If there are any, the ring is planned again later."""
@@ -404,6 +417,9 @@ class Moves:
         if self._pending is not None and now >= self._pending[1]:
             (cause, _), self._pending = self._pending, None
             return cause
+        if requested.rebalance and (cleared := self._left_out - self._losses.doubted_devices(now)):
+            self._left_out -= cleared
+            return Cause(f"{', '.join(sorted(cleared))} may work again", REBALANCING)
         if calibrated := self._planning.calibrated():
             self._changed_s = now
             return Cause(f"{_are(calibrated)} calibrated now", CALIBRATION)

@@ -208,7 +208,7 @@ class Maintenance:
         in_steps = must and steps < len(live.plan.stages)
 
         def note_load(plan: Plan) -> None:
-            live.preloaded = plan if must else None
+            live.preloaded = plan
 
         prepared = await prepare_migration(
             standbys, following, nursery, in_steps=in_steps, must=must, on_load=note_load

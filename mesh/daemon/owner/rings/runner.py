@@ -359,7 +359,7 @@ class RingRunner:
                 outcome = replace(outcome, is_external=await self._is_external(live, outcome))
             # The mirrors count as ready only until the cancellation below.
             final_plan = self.ring.standbys.with_mirrors(self.ring.plan or plan, ready=True)
-            if live.preloaded is not None:  # the drain has ended the standbys that were in its way
+            if live.preloaded is not None:  # the move has ended the standbys that were in its way
                 gone = displaced_standbys(final_plan, live.preloaded)
                 final_plan = replace(final_plan, standbys=tuple(s for s in final_plan.standbys if s not in gone))
             self._live = None

@@ -236,10 +236,13 @@ class Successor:
     async def _check_claim(self, job: str, rival: str, claim: Claim, nursery: trio.Nursery) -> None:
         """Yield a job to a better claim, unless gossip is outdated and the `rival` no longer has the job.
 
-        The rival may have yielded to this site meanwhile. If this site yielded too, nobody would own the job.
+        The rival may have yielded to this site meanwhile. If this site yielded too, nobody would own the job. A rival
+        with an older epoch may have slept, and be about to weaken its claim, so a job that serves here is in no hurry.
         """
+        own = self._registry.get(job).job if job in self._registry else None
+        is_ahead = own is not None and own.is_ready and own.epoch > claim[1]
         is_stale, has_job = self._is_stale_claim(job, claim), await self._has_job(rival, job)
-        if is_stale or not has_job:
+        if is_stale or is_ahead or not has_job:
             await trio.sleep(REFRESHED_S)
         self._asking.discard(job)
         if has_job:
