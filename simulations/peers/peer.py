@@ -137,6 +137,16 @@ class SimulatedSite:
         """Whether the site's peer owns the job with this id."""
         return self.registry is not None and job in self.registry
 
+    def has_taken(self, job: str, former: str) -> bool:
+        """Whether the site's peer has taken a job over from a `former` owner."""
+        registry = self.registry
+        return registry is not None and job in registry and registry.get(job).job.ownership.taken_from == former
+
+    def _is_rightful(self, site: str, ring: str) -> bool:
+        """Whether a site has a ring's job, and no other site has taken it over from there."""
+        job, sites = job_of_ring(ring), self._world.sites
+        return sites[site].owns(job) and not any(other.has_taken(job, site) for other in sites.values())
+
     def start(self, *, rate: float = 1.0) -> None:
         """Start the peer."""
         self.starts += 1
@@ -319,7 +329,7 @@ class SimulatedSite:
                 stale=self.stale.append,
                 # A job's owner may begin anew with parked workers, as with none.
                 hosts=lambda request: (job := control.load.jobs.find(request)) is not None and not job.parked,
-                owns=lambda site, ring: self._world.sites[site].owns(job_of_ring(ring)),
+                owns=self._is_rightful,
             )
             await nursery.start(self._server.run)
             if switch is not None:

@@ -116,6 +116,20 @@ class Leases:
 
         self._retired.adopt(job, slot, wanted, may_take)
 
+    async def wait_for_claim(self, job: HostedJob, slot: str, wanted: Assignment) -> bool:
+        """Wait up to `HAND_OVER_S` for gossip, if only a successor's claim is missing for `reuse_worker`.
+
+        Returns whether it has waited.
+        """
+        name, owner = job_of_ring(job.id), job.epoch[1]
+        fitting = (other for other, _ in self._retired.fitting(job, slot, wanted))
+        if not any(map(self._is_genuine, fitting)) or self.has_claim(name, owner):
+            return False
+        with trio.move_on_after(HAND_OVER_S):
+            while not self.has_claim(name, owner):  # noqa: ASYNC110 - gossip has no event for it
+                await trio.sleep(HAND_OVER_S / 20)
+        return True
+
     async def end_parked(self, job: HostedJob, slots: frozenset[str]) -> None:
         """End the workers in these slots of a job, unless an epoch has adopted them meanwhile."""
         await self._supervisor.end_job(job, frozenset(job.reserved_bytes.keys() - (slots & job.parked)))

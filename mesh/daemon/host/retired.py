@@ -60,18 +60,20 @@ class RetiredWorkers:
         self._load.jobs.by_name[name] = record
         self._move(job, slot, record, slot)
 
-    def adopt(self, job: HostedJob, slot: str, wanted: Assignment, may_take: Callable[[HostedJob], bool]) -> None:
-        """Fill an empty slot with the parked worker of the same job that has the most layers of `wanted`, if any."""
-        if slot in job.reserved_bytes:
-            return
-        fitting = [
+    def fitting(self, job: HostedJob, slot: str, wanted: Assignment) -> list[tuple[HostedJob, str]]:
+        """The parked workers of the same job that could fill an empty slot, each as its record and its slot."""
+        return [
             (other, parked)
             for other in self._load.jobs
-            if job_of_ring(other.id) == job_of_ring(job.id)
+            if job_of_ring(other.id) == job_of_ring(job.id) and slot not in job.reserved_bytes
             for parked in sorted(other.parked)
             if device_of(parked) == device_of(slot) and overlaps(other.shards[parked], wanted)
-            if self._pool.is_loaded(other.name, parked) and may_take(other)
+            if self._pool.is_loaded(other.name, parked)
         ]
+
+    def adopt(self, job: HostedJob, slot: str, wanted: Assignment, may_take: Callable[[HostedJob], bool]) -> None:
+        """Fill an empty slot with the parked worker of the same job that has the most layers of `wanted`, if any."""
+        fitting = [each for each in self.fitting(job, slot, wanted) if may_take(each[0])]
 
         def common_layers(found: tuple[HostedJob, str]) -> int:
             had = found[0].shards[found[1]]

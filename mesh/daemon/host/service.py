@@ -126,6 +126,9 @@ class PeerService:
                 self.leases.reuse_worker(job, request.device, own)
 
         reuse()
+        if await self.leases.wait_for_claim(job, request.device, own):
+            job = self._admit(request)
+            reuse()
         for other, needed in ({} if request.grows else self.load.capacity.demands(job, request.device, own)).items():
             await self.load.spare.make_space(job, other, needed, progress)
             job = self._admit(request)

@@ -767,7 +767,7 @@ class Registry:
             coordinator = serving
         self._coordinators[job.id] = coordinator
         if isinstance(how, Takeover):
-            job.ownership.provisional = how.is_provisional
+            job.ownership.provisional, job.ownership.taken_from = how.is_provisional, how.lost
             coordinator.take_over(how.lost, how.quiet_s)
         self._nursery.start_soon(coordinator.run)
         if job.keep_alive_s and not job.workload:

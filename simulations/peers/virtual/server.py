@@ -105,7 +105,7 @@ class VirtualServer:
 
     `stale` is called when the peer obeys a request of a job's epoch after one of a later epoch. `hosts(request)`
     returns whether the peer still hosts a part of the request's job, and `owns(site, ring)` whether a site truly has
-    that ring's job.
+    that ring's job, and has not been succeeded.
     """
 
     def __init__(

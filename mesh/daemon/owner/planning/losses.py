@@ -70,8 +70,8 @@ class RingLosses:
         self._broken: dict[str, tuple[int, float]] = {}
         #: The device whose worker has died since the last deployment that succeeded.
         self.died_on = ""
-        #: When a deployment last failed.
-        self.failed_at = 0.0
+        #: When a worker last failed to start.
+        self.refused_at = 0.0
 
     def note(self, loss: Loss, now: float, *, excused: bool, persists: bool = False) -> LossVerdict:
         """Count a failure of the ring, and decide whether the job backs off or fails.
@@ -85,11 +85,13 @@ class RingLosses:
         self.missed |= loss.sites
         if isinstance(loss, DeployFailure) and not excused:
             error = loss.shard.error
-            self._failures, self.failed_at = self._failures + 1, now
+            self._failures += 1
             self.no_way = error if isinstance(error, NoWay) else None
             device, is_broken = device_of(loss.shard.worker), isinstance(error, WorkerError) and not is_fenced(error)
             times = MAX_REFUSALS if is_broken and device and device == self.died_on else 1
-            self._refusals[loss.shard.site] += times * (is_broken or isinstance(error, PlanError | ModelError))
+            if is_broken or isinstance(error, PlanError | ModelError):
+                self._refusals[loss.shard.site] += times
+                self.refused_at = now
             was_refusing = device in self.refusing_devices
             self._device_refusals[device] += times * is_broken
             if device in self.refusing_devices and not was_refusing:

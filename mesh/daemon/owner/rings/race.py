@@ -204,7 +204,7 @@ class Race:
         Also when sites or their free memory have changed, and when a line has proved much slower than was assumed.
         """
         ring, again_at = self._ring, trio.current_time() + AGAIN_S
-        seen, refused_until = self._usable(), self._losses.failed_at + REFUSED_S
+        seen, refused_until = self._usable(), self._losses.refused_at + REFUSED_S
         assumed_s = estimate(self._view.recent(), ring, live.plan).transfer.seconds
         while live.is_loading:
             await trio.sleep(LOOK_S)

@@ -11,6 +11,8 @@ class Ownership:
 
     #: For a job that began at another site: the signed delegations which prove that it is this owner's.
     appointments: tuple[bytes, ...] = ()
+    #: The lost owner from which this site has taken the job over; else empty.
+    taken_from: str = ""
     #: Whether the job was read from the disk and is not deployed yet (`restart.revival`).
     dormant: bool = False
     #: Whether this site has had the job while it reached nobody. Another owner may have served everybody else.
