@@ -34,6 +34,7 @@ from typing import Final
 
 import trio
 
+from mesh.daemon.host.hand_over import Acquaintance, HandOverFacts, hands_over
 from mesh.daemon.host.hosted import HostedJob, OfJob
 from mesh.daemon.host.retired import RETIRED_S, RetiredWorkers
 from mesh.daemon.host.site_load import SiteLoad
@@ -112,7 +113,8 @@ class Leases:
             self._pool.forget_epoch(job.name, slot)
 
         def may_take(other: HostedJob) -> bool:
-            return other.epoch[1] == owner or (self._is_genuine(other) and self._may_have(other, owner))
+            is_entitled = self._owner_and_entry(other)[0] == owner or self.has_claim(job_of_ring(job.id), owner)
+            return other.epoch[1] == owner or (self._is_genuine(other) and is_entitled)
 
         self._retired.adopt(job, slot, wanted, may_take)
 
@@ -170,24 +172,17 @@ class Leases:
         return is_parked or is_rival or not entry.state or request.epoch.owner in (owner, *entry.successors)
 
     def _hand_over(self, request: OfJob) -> None:
-        """Do what `hand_over` can do now.
+        """Do what `hand_over` can do now, by the rule in `mesh.daemon.host.hand_over`.
 
         Workers that have seen this epoch's counter already, under another owner or before a restart, keep only their
-        weights. A former owner gets workers back only if they are parked or were given up: gossip may not know yet that
-        a successor needs them.
+        weights.
         """
         counter, owner = request.epoch.counter, request.epoch.owner
-        addressed = self._load.jobs.find(request)
-        if addressed is not None and not (addressed.reserved_bytes or addressed.listeners):
-            addressed = None  # an epoch that did not get the workers has left this record
-        for job in self._load.jobs.of_ring(request.job):
-            is_yielded = job.yielded_epoch == job.epoch or self._is_unclaimed(job)
-            is_free = addressed is None or (addressed is job and bool(job.parked or is_yielded))
-            # The subscription of a machine that has vanished stays open for many seconds.
-            is_heard = job.listeners and (job.epoch[1] == owner or self.alive(job.epoch[1]))
-            if is_heard or not (is_free and self._is_genuine(job) and self._may_have(job, owner)):
+        for job in filter(self._is_genuine, self._load.jobs.of_ring(request.job)):
+            if not hands_over(facts := self._facts(job, request)):
                 continue
-            idle = job.shards.keys() if is_yielded or addressed is None else job.parked
+            is_idle = facts.has_given_up or not facts.holder_lives or facts.acquaintance is Acquaintance.NONE
+            idle = job.shards.keys() if is_idle else job.parked
             if job.reserved_bytes.keys() <= idle and any(job.shards[slot].epoch[0] >= counter for slot in idle):
                 job.forget_epoch()
                 for slot in idle:
@@ -197,15 +192,28 @@ class Leases:
                 job.unsubscribe_all(trio.current_time())
                 return
 
+    def _facts(self, job: HostedJob, request: OfJob) -> HandOverFacts:
+        addressed, caller = self._load.jobs.find(request), request.epoch.owner
+        # An epoch that did not get the workers may have left an empty record.
+        if addressed is None or not (addressed.reserved_bytes or addressed.listeners):
+            acquaintance = Acquaintance.NONE
+        else:
+            acquaintance = Acquaintance.THESE if addressed is job else Acquaintance.OTHERS
+        return HandOverFacts(
+            acquaintance,
+            is_owner=self._owner_and_entry(job)[0] == caller,
+            has_claim=self.has_claim(job_of_ring(job.id), caller),
+            is_parked=bool(job.parked),
+            holder_listens=bool(job.listeners),
+            holder_lives=job.epoch[1] == caller or self.alive(job.epoch[1]),
+            has_given_up=job.yielded_epoch == job.epoch or self._is_unclaimed(job),
+        )
+
     def _is_unclaimed(self, job: HostedJob) -> bool:
         """Whether a successor has asked for the workers, and has not taken over: another host has refused it."""
         if job.orphaned_at is None or trio.current_time() - job.orphaned_at < _TAKEOVER_S:
             return False
         return job.subscribed_epoch[1] != job.epoch[1] and not self.has_claim(job_of_ring(job.id), job.epoch[1])
-
-    def _may_have(self, job: HostedJob, site: str) -> bool:
-        """Whether a site owns the job of these workers. For parked ones any claim will do: it could evict them."""
-        return self._owner_and_entry(job)[0] == site or (bool(job.parked) and self.has_claim(job_of_ring(job.id), site))
 
     def _prove(self, job: HostedJob) -> None:
         """Record it if gossip shows that a successor has deployed these workers, and not an impostor."""

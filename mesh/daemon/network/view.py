@@ -10,10 +10,14 @@ import math
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any, Protocol
+
+import trio
 
 from mesh import compat
 from mesh.common.address import outbound_site
+from mesh.common.concurrency import first_of
 from mesh.common.memo import LastResult
 from mesh.daemon.host.weights.holdings import HELD
 from mesh.daemon.jobs.ids import job_of_ring
@@ -431,10 +435,15 @@ class MeshView:
 
     async def hears(self, site: str) -> bool:
         """Whether gossip considers the site alive and its peer answers a ping from here."""
+
+        async def outlive() -> None:
+            while self.alive(site):  # noqa: ASYNC110 - the ping sets the deadline
+                await trio.sleep(PING_TIMEOUT_S / 20)
+
         if not self.alive(site):
             return False
         try:
-            await self.peer(site).ping(PING_TIMEOUT_S)
+            await first_of(partial(self.peer(site).ping, PING_TIMEOUT_S), outlive)
         except PeerBusy:
             pass
         except MeshError:

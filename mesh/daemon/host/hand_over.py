@@ -1,0 +1,50 @@
+"""When a site gives a ring's workers to a caller that begins an epoch, without having been asked by `Inherit`. Pure.
+
+The *holder* is the site that the workers obey. The caller has to own the job according to gossip. For parked workers
+any valid claim will do, because the caller could evict them anyway. The first row that applies decides:
+
+| if | the caller gets the workers |
+|---|---|
+| the holder is alive, and still listens | no |
+| the caller has other workers of the ring here | no |
+| the workers have never obeyed the caller | yes |
+| they are parked, or the holder has given the job up or is dead | yes |
+| otherwise | no: gossip may not know yet that a successor needs them |
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import NamedTuple
+
+
+class Acquaintance(Enum):
+    """What a site has under the caller's name: `NONE` of the ring's workers, `THESE`, or `OTHERS`."""
+
+    NONE = auto()
+    THESE = auto()
+    OTHERS = auto()
+
+
+class HandOverFacts(NamedTuple):
+    """What a site knows of some workers of a ring, their holder and the caller."""
+
+    acquaintance: Acquaintance
+    is_owner: bool
+    has_claim: bool
+    is_parked: bool = False
+    #: The subscription of a machine that has vanished stays open for many seconds.
+    holder_listens: bool = False
+    #: Whether the holder is the caller, or gossip counts it as alive.
+    holder_lives: bool = True
+    has_given_up: bool = False
+
+
+def hands_over(facts: HandOverFacts) -> bool:
+    """Whether the caller gets the workers."""
+    is_entitled = facts.is_owner or (facts.is_parked and facts.has_claim)
+    if not is_entitled or (facts.holder_listens and facts.holder_lives):
+        return False
+    if facts.acquaintance is Acquaintance.THESE:
+        return facts.is_parked or facts.has_given_up or not facts.holder_lives
+    return facts.acquaintance is Acquaintance.NONE
