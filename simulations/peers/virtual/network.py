@@ -410,12 +410,20 @@ class VirtualStream:
         due_s = self._network.clock.now_s + self._network.delay_s(path)
         self._queue.append((due_s, size_bytes, item))
         if len(self._queue) == 1:
-            self._network.clock.at(due_s + size_bytes / path.bytes_per_s, self._arrive)
+            self._transmit(due_s, size_bytes)
 
     def close(self) -> None:
         """Close the stream, and drop the items in flight."""
         self._closed = True
         self._queue.clear()
+
+    def _transmit(self, from_s: float, left_bytes: float) -> None:
+        """Send the first item's bytes a second at a time, because the bandwidth may change meanwhile."""
+        bytes_per_s = self._network.path(*self._ends).bytes_per_s
+        if left_bytes <= bytes_per_s:
+            self._network.clock.at(from_s + left_bytes / bytes_per_s, self._arrive)
+        elif not self._closed:
+            self._network.clock.at(from_s + 1.0, self._transmit, from_s + 1.0, left_bytes - bytes_per_s)
 
     def _arrive(self) -> None:
         if self._closed or not self._queue:
@@ -444,6 +452,6 @@ class VirtualStream:
         _, _, item = self._queue.popleft()
         if self._queue:
             due_s, size_bytes, _ = self._queue[0]
-            network.clock.at(max(now_s, due_s) + size_bytes / network.path(*self._ends).bytes_per_s, self._arrive)
+            self._transmit(max(now_s, due_s), size_bytes)
         network.arrived += 1
         self._deliver(*item)

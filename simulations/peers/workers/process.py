@@ -224,7 +224,7 @@ class SimulatedWorker:
         return self.spend(until_s[self.device] - self.now_s())
 
     def read_s(self, shard: Assignment, layers: Set[int], layer_bytes: float) -> float:
-        """Queue a read of some layers of a shard, behind those of other workers. Returns the seconds until it ends."""
+        """Read some layers of a shard, and share the disk with other workers. Returns the seconds until it ends."""
         if not layers or not layer_bytes:
             return 0.0
         world = self.world
@@ -232,11 +232,29 @@ class SimulatedWorker:
         cached = len(cache.cached_layers(shard) & layers)
         seconds = (len(layers) - cached) * layer_bytes / world.read_bytes_per_s
         seconds += cached * layer_bytes / max(CACHED_BYTES_PER_S, world.read_bytes_per_s)
-        queue_s = (worker._reading_until_s for worker in world.workers if worker.site == self.site)
-        self._reading_until_s = max([self.now_s(), *queue_s]) + seconds
+        begins_s = max(self.now_s(), self._reading_until_s)
+        readers = [each for each in world.workers if each.site == self.site and each._reading_until_s > begins_s]
+        readers.sort(key=lambda each: each._reading_until_s)
+        self._reading_until_s, left_s, since_s = begins_s + seconds, 0.0, begins_s
+        for number, reader in enumerate(readers):
+            # What this reader has left if it had the disk to itself.
+            left_s += (reader._reading_until_s - since_s) / (len(readers) - number)
+            since_s = reader._reading_until_s
+            reader._delay_read(min(left_s, seconds))
+            self._reading_until_s += min(left_s, seconds)
         if cache.has_room:
             self.later(self.reading_s, cache.add, shard, layer_bytes)
         return self._reading_until_s - self.now_s()
+
+    def _delay_read(self, seconds: float) -> None:
+        """Let the present read end later, and with it all that a load in the step thread has scheduled."""
+        is_in_step = self._busy_until_s >= self._reading_until_s
+        self._reading_until_s += seconds
+        if is_in_step:
+            self._busy_until_s += seconds
+            self._effects = deque((at_s + seconds, effect, given) for at_s, effect, given in self._effects)
+            for at_s in sorted({at_s for at_s, *_ in self._effects}):
+                self.later(max(0.0, at_s - self._clock.now_s), self._apply_effects, at_s)
 
     def copy(self, size_bytes: int) -> None:
         """Spend the time in which keys and values travel between the device and the site's disk."""

@@ -41,7 +41,12 @@ class _LoaderThread:
         worker.after_step(worker.later, MIN_LOAD_S, self._run)
 
     def is_alive(self) -> bool:
-        return self._work is not None or self._worker.now_s() < self.ends_s
+        return self._work is not None or self._worker.now_s() < self.ends_s or self._is_held_up
+
+    @property
+    def _is_held_up(self) -> bool:
+        """Whether other workers' reads have delayed the end of this one."""
+        return self.ends_s > -math.inf and self._worker.reading_s > 0
 
     def join(self) -> None:
         self._run()
