@@ -42,6 +42,8 @@ logger = logging.getLogger(__name__)
 
 #: The intervals of keyring maintenance, of saving other sites' certificates, and of renewal attempts.
 TURN_S, SAVE_S, RENEW_S = 1.0, 60.0, 60.0
+#: The longest interval of renewal attempts once the certificate has expired, because no site hears this one until then.
+EXPIRED_RENEW_S = 5.0
 #: The timeout of a request for a keyring or a certificate. It may be the first call to a site, which takes six round
 #: trips that nobody has measured yet. A site that is down fails sooner, when its address is checked.
 ASK_S = 15.0
@@ -408,7 +410,8 @@ class Cluster:
                         logger.warning("the certificate of this site was not renewed yet: %s", logged)
             else:
                 retries.reset()  # a machine may wake with an expired one at any moment
-            await trio.sleep(retries.next_s())
+            has_expired = self.wall() > self.identity.certificate.not_after_s
+            await trio.sleep(min(retries.next_s(), EXPIRED_RENEW_S if has_expired else RENEW_S))
 
     def _needs_certificate(self) -> bool:
         """Whether the certificate is old, or was issued while the clocks were ahead."""
