@@ -72,6 +72,7 @@ def partition(
     idle: bool = False,
     beside: Sequence[Plan] = (),
     weights: str = "open",
+    others: Sequence[RunningJob] = (),
     explain: bool = True,
     down: bool = False,
 ) -> Plan:
@@ -95,6 +96,7 @@ def partition(
         origin: The site where the job was submitted, which requests pass, and which the constraint `private` needs.
         running: Jobs that hold memory. Those of lower priority are evicted if nothing fits otherwise. The constraint
             `survive` does not count on the memory of their `fallbacks`.
+        others: Further jobs. `survive` may count on the memory of their `fallbacks`, but shares disks with them.
         evictable: In place of `running`, if you have your own rules: the jobs that may be evicted, in order.
         margin: The share by which another plan must be better than `previous` to replace it. By default a quarter.
         streams: How many streams `previous` is serving, if you look for a faster plan. Plans are then compared under
@@ -136,7 +138,7 @@ def partition(
     if weights not in WEIGHTS:
         raise ConstraintError(f"unknown weights {weights!r}: {nearest(str(weights), WEIGHTS, 'known')}")
     search = _Search(model, strategy, origin, evictable, margin, streams, typical, idle, explain, down)
-    provision = Provision(search, model.name, requested, origin or "", weights, running, evictable)
+    provision = Provision(search, model.name, requested, origin or "", weights, running, evictable, others)
     return provision.again(snapshot, previous, beside) if previous or beside else provision.first(snapshot)
 
 
@@ -218,6 +220,7 @@ def restore_goal(
     origin: str,
     running: Sequence[RunningJob],
     weights: str,
+    others: Sequence[RunningJob] = (),
 ) -> Plan | None:
     """A running job's `plan` with the cheapest means that meet its constraint `survive`; None if there are none.
 
@@ -225,7 +228,8 @@ def restore_goal(
     """
     search = _Search(plan.model, strategy, origin, (), margin=None, streams=0, typical=None, idle=False)
     requested = with_able_backends(plan.model, constraints)
-    return Provision(search, plan.model.name, requested, origin, weights, running).restored(snapshot, plan)
+    provision = Provision(search, plan.model.name, requested, origin, weights, running, others=others)
+    return provision.restored(snapshot, plan)
 
 
 def spread_lost_layers(

@@ -88,7 +88,8 @@ def aftermath(snapshot: Snapshot, jobs: Sequence[PlacedJob], lost: Collection[st
         fate = predict(snapshot, equipped, loss, partial(_replanned, snapshot, equipped, loss))
         fates[job.id] = replace(fate, job=job)
         snapshot = beside(snapshot, [fate.plan] if fate.plan else [])
-    return Aftermath(tuple(sorted(lost)), tuple(fates[job.id] for job in jobs))
+    shared = (fates[job.id].beside([each.read_bytes for name, each in fates.items() if name != job.id]) for job in jobs)
+    return Aftermath(tuple(sorted(lost)), tuple(shared))
 
 
 def sweep(snapshot: Snapshot, jobs: Sequence[PlacedJob], at_once: int) -> Iterator[Aftermath]:

@@ -58,6 +58,7 @@ class MakePlan(_PlannerRequest[Plan]):
     weights: str = "open"
     explain: bool = True
     down: bool = False
+    others: Sequence[RunningJob] = ()
 
     def run(self) -> Plan:
         """Search for the best plan. Raises TopologyError."""
@@ -81,6 +82,7 @@ class MakePlan(_PlannerRequest[Plan]):
             weights=self.weights,
             explain=self.explain,
             down=self.down,
+            others=self.others,
         )
 
 
@@ -94,6 +96,7 @@ class RestoreGoal(_PlannerRequest[Plan | None]):
     origin: str
     rivals: Sequence[RunningJob]
     weights: str
+    others: Sequence[RunningJob] = ()
 
     def run(self) -> Plan | None:
         """Search for the means with which the job meets its goal again."""
@@ -101,7 +104,12 @@ class RestoreGoal(_PlannerRequest[Plan | None]):
 
         given = levelled(self.snapshot), self.plan, Constraints.parse(self.constraints)
         return restore_goal(
-            *given, strategy=self.strategy, origin=self.origin, running=self.rivals, weights=self.weights
+            *given,
+            strategy=self.strategy,
+            origin=self.origin,
+            running=self.rivals,
+            weights=self.weights,
+            others=self.others,
         )
 
 

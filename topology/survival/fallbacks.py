@@ -11,7 +11,7 @@ from topology.network.reach import possible_relays
 from topology.placement import placement
 from topology.plan import FallbackMemory, Plan
 from topology.snapshot import Link, Site, Snapshot
-from topology.survival.losses import Loss, losses_of, together, without_devices
+from topology.survival.losses import Loss, losses_of, site_of, together, without_devices
 from topology.weights.disks import Disks
 from topology.weights.rules import SpareScope
 
@@ -68,17 +68,29 @@ def memory_of(fallback: Plan, ring: Plan, lost: Iterable[str], *, is_for_goal: b
 
 def beside_fallbacks(snapshot: Snapshot, loss: Loss | None, jobs: Iterable[Iterable[FallbackMemory]]) -> Snapshot:
     """The snapshot without the memory that other `jobs` count on after this loss, or with None after any one."""
-    taken: Counter[str] = Counter()
-    for fallbacks in jobs:
-        most: Counter[str] = Counter()
-        for fallback in fallbacks:
-            if loss is None or loss.hits(fallback.lost):
-                most |= Counter(fallback.needed_bytes)
-        taken += most
+    taken = sum((_needed_after(loss, fallbacks) for fallbacks in jobs), Counter[str]())
     if not taken:
         return snapshot
     free = {f"{site.name}/{device.name}": device.free_bytes for site in snapshot.sites for device in site.devices}
     return snapshot.with_freed({key: -min(size, free.get(key, 0)) for key, size in taken.items()})
+
+
+def loads_after(loss: Loss, jobs: Iterable[Iterable[FallbackMemory]]) -> list[Counter[str]]:
+    """For each of the other `jobs`, the bytes by site that its fallback plan would load after this loss."""
+    loads = []
+    for fallbacks in jobs:
+        loads.append(by_site := Counter[str]())
+        for device, size in _needed_after(loss, fallbacks).items():
+            by_site[site_of(device)] += size
+    return loads
+
+
+def _needed_after(loss: Loss | None, fallbacks: Iterable[FallbackMemory]) -> Counter[str]:
+    most: Counter[str] = Counter()
+    for fallback in fallbacks:
+        if loss is None or loss.hits(fallback.lost):
+            most |= Counter(fallback.needed_bytes)
+    return most
 
 
 def obstacle_to_copies(fallback: Plan, snapshot: Snapshot, disks: Disks, takers: frozenset[str]) -> str:

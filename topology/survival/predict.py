@@ -11,16 +11,17 @@ A job's rings are equal, and a loss leaves each of them in one of these states:
 
 The requests of the last two go on at a ring of the first two if there is one, and pay a prefill at that ring's speed.
 No ring ends to make room for another. A successor adopts all rings with their caches, so the loss of the owner adds
-only the time to take over.
+only the time to take over. Jobs that load at one site after the same loss share its disk (`Fate.beside`).
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from topology.cache_size import smallest
@@ -35,7 +36,15 @@ from topology.survival.losses import Loss, devices_of, hops_of, site_of
 from topology.survival.rings import at_rate, joined, rate_of, rings_of, with_loaded
 from topology.text_length import speeds_after
 from topology.weights.disks import Disks
-from topology.weights.estimate import NOTICE_S, REPLAN_S, SUCCEED_S, predicted_prefill, replay_s, time_to_serve
+from topology.weights.estimate import (
+    NOTICE_S,
+    REPLAN_S,
+    SUCCEED_S,
+    contention_s,
+    predicted_prefill,
+    replay_s,
+    time_to_serve,
+)
 
 #: Returns what replaces a ring, given that ring and the job's other rings. Raises TopologyError if nothing does.
 Replan = Callable[[Plan, Sequence[Plan]], Plan]
@@ -84,6 +93,12 @@ class Fate:
     transfer_s: float = 0.0
     #: The rings that answer when the pause ends. The other rings of `plan` follow once they have loaded.
     serving: tuple[Plan, ...] = ()
+    #: By site, what the workers that end the pause read from disk.
+    read_bytes: Mapping[str, float] = field(default_factory=dict, hash=False)
+
+    def beside(self, loads: Collection[Mapping[str, float]]) -> Fate:
+        """This outcome while other jobs read so many bytes at each site."""
+        return replace(self, stall_s=self.stall_s + contention_s(self.read_bytes, loads))
 
     @property
     def rates(self) -> tuple[float, float]:
@@ -124,6 +139,7 @@ class _Outcome(NamedTuple):
     transfer_s: float = 0.0
     moved_bytes: int = 0
     fetched_bytes: int = 0
+    read_bytes: Mapping[str, float] = MappingProxyType({})
 
 
 def predict(snapshot: Snapshot, job: PlacedJob, loss: Loss, replan: Replan) -> Fate:
@@ -163,6 +179,7 @@ def predict(snapshot: Snapshot, job: PlacedJob, loss: Loss, replan: Replan) -> F
         fetched_bytes=sum(outcome.fetched_bytes for outcome in after),
         transfer_s=quickest.transfer_s,
         serving=tuple(outcome.plan for outcome in standing or [quickest]),
+        read_bytes=dict(quickest.read_bytes),
     )
 
 
@@ -311,6 +328,7 @@ def _replaced(
         transfer_s=transfer.seconds,
         moved_bytes=estimate.loaded_bytes,
         fetched_bytes=sum(transfer.lacking_bytes.values()),
+        read_bytes=estimate.read_bytes,
     )
 
 

@@ -23,7 +23,14 @@ from topology.plan import FallbackMemory, Plan, Redundancy
 from topology.snapshot import Snapshot
 from topology.survival import reasons, rules
 from topology.survival.apart import Effort, RingPlacer, Search, can_stay
-from topology.survival.fallbacks import before_loss, beside_fallbacks, memory_of, obstacle_to_copies, takers_of
+from topology.survival.fallbacks import (
+    before_loss,
+    beside_fallbacks,
+    loads_after,
+    memory_of,
+    obstacle_to_copies,
+    takers_of,
+)
 from topology.survival.losses import (
     Loss,
     devices_of,
@@ -87,6 +94,7 @@ class Provision:
     weights: str = rules.OPEN
     running: Sequence[RunningJob] = ()
     evictable: Sequence[RunningJob] = ()
+    others: Sequence[RunningJob] = ()
     #: The verdicts that have failed, for a refusal.
     _failures: list[Verdict] = field(default_factory=list)
 
@@ -400,7 +408,8 @@ class Provision:
             else:
                 uncopied, copies = "", dict(disks.transfer(fallback.stages).lacking_bytes)
                 snapshot = with_loaded(snapshot, [fallback])
-        fate = predict(snapshot, job, loss, by_fallback(fallback, reasons.NO_PLAN))
+        loads = loads_after(loss, (other.fallbacks for other in (*self.running, *self.others)))
+        fate = predict(snapshot, job, loss, by_fallback(fallback, reasons.NO_PLAN)).beside(loads)
         missed = None if fate.plan is None else rules.missed(self.asked, fate)
         tokens_per_s = max((ring.predicted.tokens_per_s for ring in fate.serving), default=0.0)
         return Verdict(plan, loss, fate, missed, uncopied if fate.transfer_s else "", tokens_per_s, memory, copies)

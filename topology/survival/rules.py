@@ -38,6 +38,7 @@ Rules:
     standby, still share a domain, the plan warns.
 11. Two jobs' fallback plans for one loss never count on the same memory. If there is room for only one, the higher
     priority gets it, then a job with a goal, and then the lower id. Nor do a goal's means take such memory.
+    Plans that would load at one site share its disk, which makes each pause longer.
 
 Example: a 70B model runs on two A100 at fra, with `survive=region` and `max_pause_s=60`. Without fra it fits only on
 dub and the office together. Loading it there would take over a minute, so spare copies are not enough (rule 2). No

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from topology.cost.computing import PREFILL_TOKENS
@@ -37,6 +38,8 @@ class Estimate(NamedTuple):
     prefill_s: float
     #: The stored bytes that workers have to load.
     loaded_bytes: int
+    #: Those bytes by site.
+    read_bytes: Mapping[str, float] = MappingProxyType({})
 
     @property
     def seconds(self) -> float:
@@ -85,7 +88,14 @@ def time_to_serve(
         start_s + max(read_bytes.values(), default=0.0) / READ_BYTES_PER_S,
         busiest_s + _FILL * sum(others_s),
         round(sum(read_bytes.values())),
+        dict(read_bytes),
     )
+
+
+def contention_s(read_bytes: Mapping[str, float], others: Collection[Mapping[str, float]]) -> float:
+    """How much longer a load takes beside other jobs' loads. All are in bytes by site, and share each disk equally."""
+    shared = (own + sum(min(own, other.get(site, 0.0)) for other in others) for site, own in read_bytes.items())
+    return (max(shared, default=0.0) - max(read_bytes.values(), default=0.0)) / READ_BYTES_PER_S
 
 
 def new_layers(former: Stage | None, start: int, end: int, *, narrows: bool) -> Sequence[int]:

@@ -129,6 +129,7 @@ class Helpers:
         weights: str = "open",
         explain: bool = True,
         down: bool = False,
+        others: Sequence[RunningJob] = (),
     ) -> Plan:
         """Run the planner (`topology.partition`) in a helper process. Raises TopologyError.
 
@@ -152,6 +153,7 @@ class Helpers:
             weights,
             explain,
             down,
+            others,
         )
         return await self._insist(request, TopologyError, f"the plan of {model.name} could not be computed")
 

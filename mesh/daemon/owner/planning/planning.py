@@ -301,14 +301,15 @@ class RingPlanner:
 
         return [replace(other, fallbacks=fallbacks) for other in others if (fallbacks := ahead(other))]
 
-    def _goal_rivals(self) -> list[RunningJob]:
-        """The jobs whose fallback plans the means of this job's goal leave alone, whatever their ids."""
-        priority = self._ring.job.claimant(Purpose.START).priority
-        return [
+    def _goal_rivals(self) -> tuple[list[RunningJob], list[RunningJob]]:
+        """The jobs whose fallback plans the means of this job's goal leave alone, whatever their ids, and the rest."""
+        priority, others = self._ring.job.priority, self._rivals(ahead_of=None)
+        rivals = [
             other
-            for other in self._rivals(ahead_of=None)
+            for other in others
             if other.priority > priority or (other.priority == priority and any(f.is_for_goal for f in other.fallbacks))
         ]
+        return rivals, [other for other in others if other not in rivals]
 
     def _beside_rivals(self, snapshot: Snapshot) -> Snapshot:
         """The mesh after a loss, without the memory that other jobs are about to take by their fallback plans."""
@@ -397,7 +398,8 @@ class RingPlanner:
             snapshot = without_devices(snapshot, priced_devices(snapshot) - plan.needed_bytes.keys())
         constraints = dict(self._fallbacks.constraints(job.asked).to_dict())
         strategy, weights = self._fallbacks.strategy(job.strategy), self._weights(info)
-        request = RestoreGoal(snapshot, plan, constraints, strategy, job.owner, self._goal_rivals(), weights)
+        rivals, others = self._goal_rivals()
+        request = RestoreGoal(snapshot, plan, constraints, strategy, job.owner, rivals, weights, others)
         return await self._helpers.restore_goal(request)
 
     def _weights(self, info: ModelInfo) -> str:
@@ -578,6 +580,7 @@ class RingPlanner:
             constraints = constraints.without_goal  # a new ring of a job that is down
         if previous is None:
             snapshot, constraints = with_members(snapshot, constraints, self._view.labels())
+        rivals, others = self._goal_rivals() if constraints.survive else ((), ())
         return await self._helpers.plan(
             self.learning.links.applied(snapshot) if ring.is_ready else snapshot,
             planned(info, constraints, min(most, chance_of(info, self._serving.draft_counts))),
@@ -592,7 +595,8 @@ class RingPlanner:
             idle=terms.idle,
             running=self.victims(ring.claimant(Purpose.START)) if evictable is None else evictable,
             beside=beside,
-            rivals=self._goal_rivals() if constraints.survive else (),
+            rivals=rivals,
+            others=others,
             weights=self._weights(info),
             explain=not terms.is_trial,
             down=ring.has_served and not ring.is_ready,

@@ -36,7 +36,7 @@ from mesh.protocol.survival import GoalState, SiteLoss, Survival
 from topology.constraints import SITE
 from topology.plan import FallbackMemory, Plan
 from topology.snapshot import Snapshot
-from topology.survival.fallbacks import memory_of, neighbours, takers_of
+from topology.survival.fallbacks import loads_after, memory_of, neighbours, takers_of
 from topology.survival.losses import Loss, losses_of, used_places, vital_places
 from topology.survival.predict import Fate, PlacedJob, by_fallback, predict, stops, with_cut_off
 from topology.survival.reasons import NO_PLAN
@@ -79,7 +79,7 @@ class SurvivalWatch:
         self._fallbacks_for: tuple[str, str] | None = None
         self._positions = 0.0
         #: Most looks find the mesh as it was. A loss of the goal is predicted for its text, and for the recent ones.
-        self._fates: dict[tuple[Loss, bool], Callable[..., Fate]] = defaultdict(lambda: LastResult(_fate))
+        self._fates: dict[tuple[Loss, bool], Callable[..., Fate]] = defaultdict(lambda: LastResult(_fate_alone))
         #: When the planner may next be asked for other means, and the facts with which it was last asked.
         self._restores_at = math.inf
         self._restored_with: object = None
@@ -136,7 +136,7 @@ class SurvivalWatch:
         recently: dict[Loss, SiteLoss] = {}
         for loss in dict.fromkeys([*of_sites, *of_goal]):
             remedy = _remedy_for(loss, by_loss)
-            recently[loss] = self._in_short(loss, self._fates[loss, False](snapshot, mirrored, loss, remedy), remedy)
+            recently[loss] = self._in_short(loss, self._fate(snapshot, mirrored, loss, remedy), remedy)
             await trio.lowlevel.checkpoint()
         survival = Survival.of([recently[loss] for loss in of_sites], left_bytes, share)
         if level:
@@ -147,6 +147,11 @@ class SurvivalWatch:
             return None
         is_next_door = any(neighbours(snapshot, rings[0], need.loss) & set(plan.sites) for need, plan in copied.items())
         return survival.with_hint(_NEXT_DOOR) if is_next_door else survival
+
+    def _fate(self, snapshot: Snapshot, job: PlacedJob, loss: Loss, remedy: _Remedy, *, is_goal: bool = False) -> Fate:
+        """What a loss would do, while other jobs load their fallback plans too."""
+        loads = loads_after(loss, self._rings.lead.planning.rival_fallbacks())
+        return self._fates[loss, is_goal](snapshot, job, loss, remedy).beside(loads)
 
     def _note_positions(self) -> None:
         if positions := max(runner.serving.positions for runner in self._rings):
@@ -196,7 +201,7 @@ class SurvivalWatch:
         assert asked.survive, "only a goal can be met"
         ready = replace(ready, positions=goal_tokens(asked, ready.plan))
         reserved = {loss: remedy._replace(uncopied=None) for loss, remedy in remedies.items()}
-        fates = {loss: self._fates[loss, True](snapshot, ready, loss, remedy) for loss, remedy in reserved.items()}
+        fates = {loss: self._fate(snapshot, ready, loss, remedy, is_goal=True) for loss, remedy in reserved.items()}
         unmet = "" if self._job.is_ready else "it is still loading"
         for loss, fate in sorted(fates.items(), key=lambda item: -item[1].stall_s):
             limit = missed(asked, fate) if fate.plan else None
@@ -327,7 +332,7 @@ def _remedy_for(loss: Loss, remedies: Mapping[Loss, _Remedy]) -> _Remedy:
     return next((remedy for remedy in larger if remedy.fallback), _Remedy(why=_LOADING))
 
 
-def _fate(snapshot: Snapshot, job: PlacedJob, loss: Loss, remedy: _Remedy) -> Fate:
+def _fate_alone(snapshot: Snapshot, job: PlacedJob, loss: Loss, remedy: _Remedy) -> Fate:
     """What a loss would do, with the sooner of the remedy's plans."""
     fate = predict(snapshot, job, loss, by_fallback(remedy.fallback, remedy.why))
     if remedy.uncopied is None or not (fate.transfer_s or fate.plan is None):
