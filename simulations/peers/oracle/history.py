@@ -51,6 +51,11 @@ class LoadedShard(NamedTuple):
     assignment: Assignment
     starts: int
 
+    @property
+    def devices(self) -> set[str]:
+        """Its worker's device, and the others of a GPU group."""
+        return {self.device, *(f"{site_of(self.device)}/{name}" for name in self.assignment.members)}
+
 
 @dataclass
 class WatchedJob:
@@ -169,7 +174,7 @@ class RunHistory:
 
     def _was_evicted(self, ended: LoadedShard) -> bool:
         """Whether another job loads into the memory that a worker has left."""
-        return any(shard.device == ended.device and shard.job != ended.job for shard in self.loading.values())
+        return any(shard.devices & ended.devices and shard.job != ended.job for shard in self.loading.values())
 
     def _was_healthy(self, shard: LoadedShard) -> bool:
         """Whether no fault and no poison prompt can have ended a worker that is gone since the last look."""
@@ -192,8 +197,7 @@ class RunHistory:
 
 def _made_room(ended: LoadedShard, grown: Sequence[SimulatedWorker]) -> bool:
     """Whether a worker of a training or another job has just started or grown on the device of an ended one."""
-    devices = {ended.device, *(f"{site_of(ended.device)}/{name}" for name in ended.assignment.members)}
-    return any(worker.device in devices and ended.job not in worker.job for worker in grown)
+    return any(ended.devices.intersection(worker.devices) and ended.job not in worker.job for worker in grown)
 
 
 def _serves(workload: object) -> bool:
