@@ -8,6 +8,7 @@
 | `RingLoss` | `Recover` | the same with standbys promoted, where they replace all that is lost; else a new one |
 | `RingLoss` during a move | `Recover` | without standbys, the plan that is loading already, if it has lost nothing |
 | `DeployFailure` | `Recover` | the same if only a new path has failed; else a new one |
+| `DeployFailure` of a failover that loses a further site | `Recover` | as after a `RingLoss` |
 | either, by a crash | `Restart` | the same, or the fallback that `mesh.daemon.owner.crashes` has chosen |
 | one loss too many | `RetryLater` if the job may wait and the cause may pass, else `FailJob` | a new one |
 | one lost race for memory too many | `WaitForCapacity` if the job may wait, else `FailJob` | a new one |
@@ -58,6 +59,8 @@ class EndedEpoch:
     computed: Mapping[str, int] = field(default_factory=dict)
     #: Whether the epoch's ring came to serve.
     was_ready: bool = True
+    #: Whether it went on with the workers and the standbys of an earlier epoch, after a loss.
+    was_failover: bool = False
     #: Whether the job waits for capacity instead of failing: see `RingWaits.may_wait`.
     may_wait: bool = True
     #: See `RingWaits.outlasts_errors`.
@@ -148,6 +151,8 @@ def next_action(outcome: EpochOutcome, epoch: EndedEpoch) -> NextAction:
             # Other jobs have lost the same race for memory, and are not to try again at the same time.
             jitter_s = turn_s(epoch.job, epoch.counter) if isinstance(shard.error, PlanError) else 0.0
             spec = EpochSpec(epoch.plan if only_the_path or epoch.verdict.keeps_plan else None)
+            if sites and epoch.was_failover:
+                spec = EpochSpec(epoch.final_plan.promoted(epoch.lost_sites))
             return Recover(spec, outcome.reason, epoch.verdict.pause_s + jitter_s)
         case _:
             assert_never(outcome)

@@ -694,8 +694,10 @@ class RingPlanner:
         former, losses = self._ring.plan, self._losses
         if former is None or losses.absent or losses.exclusions() or losses.died_on not in devices_of(found):
             return found
-        is_narrower = devices_of(found) < devices_of(former)
-        return (await restored(self._ring, self._view, former) if is_narrower else None) or found
+        keeps_workers = _workers(former, but=losses.died_on) <= _workers(found, but=losses.died_on)
+        if keeps_workers or self.sizing.is_outgrown(former):
+            return found
+        return await restored(self._ring, self._view, former) or found
 
     async def _following(self, info: ModelInfo) -> Plan:
         """Try ever weaker demands: refusing devices, then those of rings without a place, then a shorter context.
@@ -958,6 +960,16 @@ class RingPlanner:
         for line in lines:
             logger.warning("job %s: %s", self._ring.id, line)
         return replace(plan, why=(*(line for line in plan.why if line not in lines), *lines))
+
+
+def _workers(plan: Plan, *, but: str) -> set[tuple[object, ...]]:
+    """The weights of each of a ring's workers that does not use the device `but`."""
+    return {
+        (device_of(shard.key), stage.start, stage.end, shard.columns, shard.group_size)
+        for stage in plan.stages
+        for shard in stage.shards
+        if all(device_of(each.key) != but for each in (stage.shards if stage.is_group else [shard]))
+    }
 
 
 def _needed_by(plans: Iterable[Plan]) -> Counter[str]:

@@ -381,6 +381,7 @@ class RingRunner:
             holdings=live.holdings,
             computed=self.serving.computed(),
             was_ready=live.was_ready,
+            was_failover=self.ring.is_failing_over or spec.holdings is not None,
             may_wait=self.waits.may_wait,
             is_desired=self.waits.outlasts_errors,
             lost_sites=self._losses.sites(trio.current_time()),
