@@ -16,6 +16,7 @@ FORMER = NEW._replace(acquaintance=Acquaintance.THESE)
         pytest.param(NEW._replace(is_owner=False, is_parked=True), id="a rival asks for parked workers"),
         pytest.param(FORMER._replace(is_parked=True), id="a former owner asks for parked workers"),
         pytest.param(FORMER._replace(has_given_up=True), id="the successor has yielded"),
+        pytest.param(FORMER._replace(has_given_up=True, holder_listens=True), id="its dead connection looks open"),
         pytest.param(FORMER._replace(holder_listens=True, holder_lives=False), id="the successor has vanished"),
     ],
 )

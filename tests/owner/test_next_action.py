@@ -123,6 +123,26 @@ CASES = {
         ended(was_ready=False, spec=EpochSpec(PLAN, reuse_channels=True), verdict=LossVerdict(0.5)),
         Recover(EpochSpec(), "silent", 0.5),
     ),
+    "a standby replaces a site that a failover finds gone": (
+        DeployFailure(SILENT, B),
+        ended(was_ready=False, was_failover=True, lost_sites=B),
+        Recover(EpochSpec(PROMOTED), "silent"),
+    ),
+    "a move goes on after the loss of a site that it leaves": (
+        RingLoss("lost", A),
+        ended(lost_sites=A, preloaded=OTHER),
+        Recover(EpochSpec(OTHER, reuse_channels=True), "lost"),
+    ),
+    "a move goes on after the death of a worker that it leaves": (
+        RingLoss("died", accused_worker="a/cpu0"),
+        ended(preloaded=OTHER),
+        Recover(EpochSpec(OTHER, reuse_channels=True), "died"),
+    ),
+    "a move is given up after the death of a worker that it keeps": (
+        RingLoss("died", accused_worker="a/cpu0"),
+        ended(preloaded=PROMOTED),
+        Recover(EpochSpec(), "died"),
+    ),
     "a path that fails leaves the plan as it is": (
         DeployFailure(SILENT),
         ended(was_ready=False, spec=EpochSpec(PLAN, move=MOVE)),

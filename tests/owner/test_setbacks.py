@@ -315,3 +315,13 @@ async def test_a_served_model_outlasts_workers_that_keep_dying_until_its_timeout
             world.peers["c"].prepare_error = None
             await trio.sleep(40)
             assert (await tokens_of(world, request(3)))[0] == expected(3)
+
+
+def test_a_device_that_has_refused_stays_doubted_and_for_longer_each_time():
+    losses, refusal = RingLosses(), DeployFailure(ShardFailed("a", WorkerError("gone"), "a/gpu1"))
+    for began_s, doubted_s in ((0.0, 600.0), (1000.0, 1200.0)):
+        for _ in range(MAX_REFUSALS + 1):
+            losses.note(refusal, began_s, excused=False)
+        losses.note_served()
+        assert losses.doubted_devices(began_s + doubted_s - 1) == {"a/gpu1"}
+        assert not losses.doubted_devices(began_s + doubted_s)

@@ -7,6 +7,7 @@ from itertools import combinations
 import pytest
 
 from topology import Constraints, Device, Link, ModelSpec, Site, Snapshot, partition
+from topology.weights.estimate import contention_s
 from topology.whatif import NOTICE_S, SUCCEED_S, PlacedJob, aftermath, sweep
 
 MODEL = ModelSpec("small", 30, 576, 9, 3, 64, 1536, 49152, True, "float32", 8192)
@@ -156,3 +157,21 @@ def test_a_withheld_model_goes_on_only_where_its_weights_are():
     for owner, why in [(job.owner, "its weights are withheld, so it ends with a"), ("", "its weights are withheld")]:
         (fate,) = aftermath(running, [replace(job, owner=owner, is_withheld=True)], job.plan.sites).fates
         assert fate.plan is None and fate.why == why
+
+
+def test_jobs_that_move_to_one_site_share_its_disk():
+    first, _ = placed(cluster(a=2000))
+    second = replace(first, id="second")
+    wider = cluster(a=2000, b=2000)
+    wider = wider.with_freed({key: -2 * size for key, size in first.plan.memory_bytes.items()})
+    (alone,) = aftermath(wider, [first], ["a"]).fates
+    together = aftermath(wider, [first, second], ["a"]).fates
+    assert [fate.stall_s - alone.stall_s for fate in together] == pytest.approx([alone.moved_bytes / 1e9] * 2, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("others", "seconds"),
+    [([], 0), ([{"b": 9e9}], 0), ([{"a": 2e9}], 2), ([{"a": 90e9}], 5), ([{"a": 90e9}, {"a": 1e9}], 6)],
+)
+def test_another_load_delays_a_load_only_while_both_read(others, seconds):
+    assert contention_s({"a": 5e9}, others) == pytest.approx(seconds)

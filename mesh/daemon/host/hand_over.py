@@ -5,7 +5,7 @@ any valid claim will do, because the caller could evict them anyway. The first r
 
 | if | the caller gets the workers |
 |---|---|
-| the holder is alive, and still listens | no |
+| the holder still listens, is alive, and has not given the job up | no |
 | the caller has other workers of the ring here | no |
 | the workers have never obeyed the caller | yes |
 | they are parked, or the holder has given the job up or is dead | yes |
@@ -39,12 +39,17 @@ class HandOverFacts(NamedTuple):
     holder_lives: bool = True
     has_given_up: bool = False
 
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the holder has no more use for the workers."""
+        return self.has_given_up or not self.holder_lives
+
 
 def hands_over(facts: HandOverFacts) -> bool:
     """Whether the caller gets the workers."""
     is_entitled = facts.is_owner or (facts.is_parked and facts.has_claim)
-    if not is_entitled or (facts.holder_listens and facts.holder_lives):
+    if not is_entitled or (facts.holder_listens and not facts.is_abandoned):
         return False
     if facts.acquaintance is Acquaintance.THESE:
-        return facts.is_parked or facts.has_given_up or not facts.holder_lives
+        return facts.is_parked or facts.is_abandoned
     return facts.acquaintance is Acquaintance.NONE

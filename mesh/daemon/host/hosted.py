@@ -41,6 +41,8 @@ class HostedJob:
     orphaned_at: float | None = None
     #: The epoch that the workers had when this site, as their owner, yielded the job.
     yielded_epoch: tuple[int, str] | None = None
+    #: The last epoch in which gossip has shown the claim of the workers' owner.
+    claimed_epoch: tuple[int, str] | None = None
     #: Whether gossip has proved that the site which deployed the workers owned the job, although it did not create it.
     is_proven: bool = False
     #: Whether the record only holds a worker that has left its ring: see `mesh.daemon.host.retired`.

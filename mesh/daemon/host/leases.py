@@ -81,6 +81,8 @@ class Leases:
                 await self._supervisor.end_job(job, frozenset())
             return
         self._prove(job)
+        if job.claimed_epoch != job.epoch and self.has_claim(job_of_ring(job.id), job.epoch[1]):
+            job.claimed_epoch = job.epoch
         is_racing = job.needed_at > -math.inf and bool(job.parked) and self._is_fetching(job)
         if job.orphaned_at is None:
             job.needed_at = now if is_racing else job.needed_at
@@ -181,8 +183,7 @@ class Leases:
         for job in filter(self._is_genuine, self._load.jobs.of_ring(request.job)):
             if not hands_over(facts := self._facts(job, request)):
                 continue
-            is_idle = facts.has_given_up or not facts.holder_lives or facts.acquaintance is Acquaintance.NONE
-            idle = job.shards.keys() if is_idle else job.parked
+            idle = job.shards.keys() if facts.is_abandoned or facts.acquaintance is Acquaintance.NONE else job.parked
             if job.reserved_bytes.keys() <= idle and any(job.shards[slot].epoch[0] >= counter for slot in idle):
                 job.forget_epoch()
                 for slot in idle:
@@ -206,14 +207,16 @@ class Leases:
             is_parked=bool(job.parked),
             holder_listens=bool(job.listeners),
             holder_lives=job.epoch[1] == caller or self.alive(job.epoch[1]),
-            has_given_up=job.yielded_epoch == job.epoch or self._is_unclaimed(job),
+            has_given_up=self._is_given_up(job),
         )
 
-    def _is_unclaimed(self, job: HostedJob) -> bool:
-        """Whether a successor has asked for the workers, and has not taken over: another host has refused it."""
-        if job.orphaned_at is None or trio.current_time() - job.orphaned_at < _TAKEOVER_S:
-            return False
-        return job.subscribed_epoch[1] != job.epoch[1] and not self.has_claim(job_of_ring(job.id), job.epoch[1])
+    def _is_given_up(self, job: HostedJob) -> bool:
+        """Whether the workers' owner has yielded the job, or has only asked for them: another host has refused it."""
+        if job.yielded_epoch == job.epoch:
+            return True
+        is_overdue = job.orphaned_at is not None and trio.current_time() - job.orphaned_at >= _TAKEOVER_S
+        should_claim = job.claimed_epoch == job.epoch or (is_overdue and job.subscribed_epoch[1] != job.epoch[1])
+        return should_claim and not self.has_claim(job_of_ring(job.id), job.epoch[1])
 
     def _prove(self, job: HostedJob) -> None:
         """Record it if gossip shows that a successor has deployed these workers, and not an impostor."""

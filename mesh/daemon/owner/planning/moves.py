@@ -343,7 +343,7 @@ class Moves:
 
         def is_wanted() -> bool:
             self._planning.learning.watch(plan, self._view.recent())
-            if was_slow and not ring.speed.line:
+            if (was_slow and not ring.speed.line) or (cause == _LONGER and self._has_more_room()):
                 return False
             return bool(self._drained(self._view.recent())) == is_drain and trio.current_time() < began + RECONSIDER_S
 
@@ -375,6 +375,10 @@ class Moves:
             if was_slow or cause == _UNDO:  # a remedy that takes longer, or other devices, may still be better
                 self._plan_in(self._changes.wait_s(trio.current_time()), _STILL_SLOW)
         return True
+
+    def _has_more_room(self) -> bool:
+        """Whether a device has gained free memory since the ring last looked for room, as when a lost site is back."""
+        return any(units > self._searched.get(key, 0) for key, units in free_units(self._view.recent()).items())
 
     def _is_current(self, following: Plan) -> bool:
         """Whether a plan still has its memory and holds the running requests, after a long transfer."""
