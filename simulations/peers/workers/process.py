@@ -34,6 +34,7 @@ from simulations.peers.stand_ins import MODEL
 from simulations.peers.virtual.network import PeerNetwork
 from simulations.peers.virtual.pipes import Input, VirtualStdout
 from simulations.peers.virtual.process import Livelock, VirtualProcess
+from simulations.peers.workers.disk import durations_s, work_left_s
 from simulations.peers.workers.fabric import VirtualFabric
 from simulations.peers.workers.habits import GpuHabits
 from simulations.peers.workers.overheads import WorkerOverheads
@@ -187,6 +188,8 @@ class SimulatedWorker:
             self.world.network.note(f"{self.name} exits {code}")
             self._effects.clear()
             self.fabric.close()
+            if self.reading_s:
+                self._share_disk({worker: work for worker, work in self._disk_work_s().items() if worker is not self})
             del self.world.workers[self]
             self._daemon.call(self._ended.set)
             self._daemon.call(self._output.close)
@@ -232,29 +235,39 @@ class SimulatedWorker:
         cached = len(cache.cached_layers(shard) & layers)
         seconds = (len(layers) - cached) * layer_bytes / world.read_bytes_per_s
         seconds += cached * layer_bytes / max(CACHED_BYTES_PER_S, world.read_bytes_per_s)
-        begins_s = max(self.now_s(), self._reading_until_s)
-        readers = [each for each in world.workers if each.site == self.site and each._reading_until_s > begins_s]
-        readers.sort(key=lambda each: each._reading_until_s)
-        self._reading_until_s, left_s, since_s = begins_s + seconds, 0.0, begins_s
-        for number, reader in enumerate(readers):
-            # What this reader has left if it had the disk to itself.
-            left_s += (reader._reading_until_s - since_s) / (len(readers) - number)
-            since_s = reader._reading_until_s
-            reader._delay_read(min(left_s, seconds))
-            self._reading_until_s += min(left_s, seconds)
+        work_s = self._disk_work_s()
+        work_s[self] = work_s.get(self, 0.0) + seconds
+        self._share_disk(work_s)
         if cache.has_room:
             self.later(self.reading_s, cache.add, shard, layer_bytes)
-        return self._reading_until_s - self.now_s()
+        return max(0.0, self._reading_until_s - self.now_s())
 
-    def _delay_read(self, seconds: float) -> None:
-        """Let the present read end later, and with it all that a load in the step thread has scheduled."""
-        is_in_step = self._busy_until_s >= self._reading_until_s
-        self._reading_until_s += seconds
-        if is_in_step:
-            self._busy_until_s += seconds
-            self._effects = deque((at_s + seconds, effect, given) for at_s, effect, given in self._effects)
-            for at_s in sorted({at_s for at_s, *_ in self._effects}):
-                self.later(max(0.0, at_s - self._clock.now_s), self._apply_effects, at_s)
+    def _disk_work_s(self) -> dict[SimulatedWorker, float]:
+        """The work that the site's disk has left for each of its readers."""
+        here = (worker for worker in self.world.workers if worker.site == self.site)
+        return work_left_s({worker: worker.reading_s for worker in here if worker.reading_s})
+
+    def _share_disk(self, work_s: Mapping[SimulatedWorker, float]) -> None:
+        """Move the ends of the site's reads, after this worker has begun or given up one."""
+        for worker, seconds in durations_s(work_s).items():
+            if worker is not self:
+                worker._retime_load(seconds)
+            worker._reading_until_s = self._clock.now_s + seconds
+
+    def _retime_load(self, reading_s: float) -> None:
+        """Stretch or shrink what a load in the step thread has scheduled, so that its read ends in `reading_s`."""
+        now_s, before_s = self._clock.now_s, self.reading_s
+        if self._busy_until_s < self._reading_until_s:  # a thread of its own reads
+            return
+
+        def moved(at_s: float) -> float:
+            return at_s + (reading_s - before_s) * min(max(at_s - now_s, 0.0) / before_s, 1.0)
+
+        self._busy_until_s = moved(self._busy_until_s)
+        self._effects = deque((moved(at_s), effect, given) for at_s, effect, given in self._effects)
+        for at_s in sorted({at_s for at_s, *_ in self._effects}):
+            self.later(max(0.0, at_s - now_s), self._apply_effects, at_s)
+        self.wake()
 
     def copy(self, size_bytes: int) -> None:
         """Spend the time in which keys and values travel between the device and the site's disk."""

@@ -41,12 +41,8 @@ class _LoaderThread:
         worker.after_step(worker.later, MIN_LOAD_S, self._run)
 
     def is_alive(self) -> bool:
-        return self._work is not None or self._worker.now_s() < self.ends_s or self._is_held_up
-
-    @property
-    def _is_held_up(self) -> bool:
-        """Whether other workers' reads have delayed the end of this one."""
-        return self.ends_s > -math.inf and self._worker.reading_s > 0
+        is_reading = self.ends_s > -math.inf and self._worker.reading_s > 0
+        return self._work is not None or self._worker.now_s() < self.ends_s or is_reading
 
     def join(self) -> None:
         self._run()
@@ -150,7 +146,7 @@ class ServingLoop(StepLoop):
         progress(0, backend.weight_bytes)
         seconds = MIN_LOAD_S + self._worker.read_s(assignment, missing, backend.weight_bytes / len(layers))
         if self._loader is not None and self._loader.running:
-            self._loader.ends_s = self._worker.now_s() + seconds
+            self._loader.ends_s = self._worker.now_s() + MIN_LOAD_S
             progress(backend.weight_bytes, backend.weight_bytes)
             return backend
         reports = math.ceil(seconds / PROGRESS_S)

@@ -1,0 +1,26 @@
+"""A disk that its readers share equally (processor sharing). Pure.
+
+A read's *work* is the time that it would take with the disk to itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TypeVar
+
+_Reader = TypeVar("_Reader")
+
+
+def durations_s(work_s: Mapping[_Reader, float]) -> dict[_Reader, float]:
+    """How long each read takes if all go on now."""
+    return {reader: sum(min(own_s, other_s) for other_s in work_s.values()) for reader, own_s in work_s.items()}
+
+
+def work_left_s(left_s: Mapping[_Reader, float]) -> dict[_Reader, float]:
+    """The work of reads that end in so many seconds: the inverse of `durations_s`."""
+    found: dict[_Reader, float] = {}
+    work_s = since_s = 0.0
+    for reader in sorted(left_s, key=left_s.__getitem__):
+        work_s += (left_s[reader] - since_s) / (len(left_s) - len(found))
+        found[reader], since_s = work_s, left_s[reader]
+    return found
