@@ -39,6 +39,7 @@ from mesh.protocol.stage_changes import extends, lacking
 from topology import Plan
 from topology.plan import SLOT, Shard, Stage, Standby, device_of
 from topology.weights.estimate import replay_s
+from topology.weights.rules import crawls
 
 logger = logging.getLogger(__name__)
 
@@ -116,9 +117,11 @@ async def finish_answers(live: LiveEpoch, migration: Migration) -> None:
     """Wait until the answers under way have ended, if the cold stages of a migration would make them pause for long.
 
     New requests start meanwhile, until all answers should end sooner than that pause would. Then they are held back,
-    or a ring in constant use would always stop somebody.
+    or a ring in constant use would always stop somebody. A ring that crawls beside the next one does not wait.
     """
     serving, following = live.serving, migration.plan
+    if crawls(1 + following.predicted.gain, 1.0):
+        return
     cold_layers = sum(stage.end - stage.start for stage in following.stages if stage.rank0.key in migration.cold)
     awaited = set(serving.live)
     try:

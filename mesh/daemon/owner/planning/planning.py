@@ -49,6 +49,7 @@ from mesh.errors import (
     PlanError,
     RequestError,
     WorkerError,
+    is_fenced,
     is_without_source,
 )
 from mesh.frontend.planning import RestoreGoal
@@ -175,7 +176,8 @@ class RingPlanner:
         holds.
         """
         self._doubts_memory = failure is not None and isinstance(failure.error, PlanError)
-        self._failed_worker = failure.worker if failure and isinstance(failure.error, WorkerError | PlanError) else ""
+        has_failed = failure and isinstance(failure.error, WorkerError | PlanError) and not is_fenced(failure.error)
+        self._failed_worker = failure.worker if failure and has_failed else ""
         self.outraced = self._failed_worker if self._doubts_memory else ""
 
     def _held_bytes(self, plan: Plan) -> dict[str, int]:

@@ -51,11 +51,16 @@ class StandbyState:
         return replace(plan, standbys=tuple(each for each in plan.standbys if each.key not in keys)) if keys else plan
 
     def can_replace(self, plan: Plan | None, worker: str) -> bool:
-        """Whether a standby is ready to take over from a worker: its whole stage, or as a copy of its shard."""
+        """Whether a standby is ready to take over from a worker: its whole stage, or as a copy of its shard.
+
+        A copy does not count if it would spread its stage over more sites. Shards sum their results twice in every
+        layer, so the worker had better load again.
+        """
         if plan is None:
             return False
         copied = (plan.stages[each.stage].shards[each.rank].key for each in plan.standbys if each.key in self.ready)
-        return worker in copied or self.covers(plan, worker)
+        promoted = self.without_failed(plan).promoted({worker}) if worker in copied else None
+        return (promoted is not None and _spread(promoted) <= _spread(plan)) or self.covers(plan, worker)
 
     def covers(self, plan: Plan | None, worker: str) -> bool:
         """Whether a standby is ready to take over the stage of that worker (`site/device`) alone."""
@@ -64,3 +69,8 @@ class StandbyState:
         plan = self.with_mirrors(plan)
         stages = (index for index, stage in enumerate(plan.stages) if worker in {each.key for each in stage.shards})
         return any(each is not None and each.key in self.ready for each in map(plan.follower, stages))
+
+
+def _spread(plan: Plan) -> int:
+    """The number of sites of each stage, summed."""
+    return sum(len({shard.site for shard in stage.shards}) for stage in plan.stages)
