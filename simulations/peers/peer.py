@@ -143,9 +143,11 @@ class SimulatedSite:
         return registry is not None and job in registry and registry.get(job).job.ownership.taken_from == former
 
     def _is_rightful(self, site: str, ring: str) -> bool:
-        """Whether a site has a ring's job, and no other site has taken it over from there."""
+        """Whether a site has a ring's job, not only from its disk, and no other site has taken it over from there."""
         job, sites = job_of_ring(ring), self._world.sites
-        return sites[site].owns(job) and not any(other.has_taken(job, site) for other in sites.values())
+        registry = sites[site].registry
+        is_active = registry is not None and job in registry and not registry.get(job).job.ownership.dormant
+        return is_active and not any(other.has_taken(job, site) for other in sites.values())
 
     def start(self, *, rate: float = 1.0) -> None:
         """Start the peer."""

@@ -101,7 +101,7 @@ def draw_mesh(
     return {
         "duration": seconds(faulty_s),
         "simulator": settings_table(SimulatorSettings(seed, routers=behind, **settings)),
-        **_without_misfit(document),
+        **_without_misfit(document, plain_jobs),
         "faults": [*aimed, *(entry for fault in later for entry in fault.entries())],
     }
 
@@ -133,16 +133,22 @@ def _fitting(chance: random.Random, theme: str, names: Sequence[str]) -> tuple[_
     raise ConfigError(f"no job of the theme {theme!r} fits {len(names)} drawn sites")
 
 
-def _without_misfit(document: _Entry) -> _Entry:
-    """Drop the second job if the first one takes its devices, now that the loads have set the typical requests."""
+def _without_misfit(document: _Entry, plain_jobs: Sequence[_Entry]) -> _Entry:
+    """Drop the second job, and then the first one's goal, if they do not fit with the loads' typical requests."""
     first, *others = document["jobs"]
+    if others and _fits(document):
+        return document
+    alone = document | {"jobs": [first], "load": [each for each in document["load"] if each["job"] == first["name"]]}
+    return alone if first == plain_jobs[0] or _fits(alone) else alone | {"jobs": [plain_jobs[0]]}
+
+
+def _fits(document: _Entry) -> bool:
+    scenario = build_scenario(document)
     try:
-        if others:
-            scenario = build_scenario(document)
-            list(plan_jobs(scenario.snapshot, scenario.jobs))
+        list(plan_jobs(scenario.snapshot, scenario.jobs))
     except PlanError:
-        return document | {"jobs": [first], "load": [each for each in document["load"] if each["job"] == first["name"]]}
-    return document
+        return False
+    return True
 
 
 def _with_goals(chance: random.Random, document: _Entry, plans: list[Plan]) -> tuple[_Entry, list[Plan]]:

@@ -101,6 +101,12 @@ from simulations.seeds.run import play
         pytest.param(781935, id="a group would join a healthy GPU and a dead one"),
         pytest.param(782022, id="a host still listens to a successor that has yielded"),
         pytest.param(782024, id="a site is back while a longer context fetches its weights"),
+        pytest.param(782222, id="a rival fences a worker that still loads"),
+        pytest.param(782284, id="standbys are killed while they share a disk with a recovery"),
+        pytest.param(782300, id="one of two shards has a standby in another region"),
+        pytest.param(782319, id="the only relay is lost between a client and the ring"),
+        pytest.param(782380, id="a stored job comes back at two sites"),
+        pytest.param(782410, id="a goal no longer fits with the loads"),
     ],
 )
 def test_the_oracle_finds_nothing_when(seed):

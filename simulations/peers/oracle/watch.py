@@ -95,9 +95,16 @@ def _queue_s(watched: WatchedJob, clients: Sequence[ClientLog]) -> float:
 
 
 def _is_stranded(run: RunHistory, site: str, *, lost: str) -> bool:
-    """Whether routers let `site` reach no other site than the `lost` one. No job's promise can cover its clients."""
-    others = {name for name, other in run.mesh.sites.items() if other.runs} - {site, lost}
-    return bool(others) and all(run.mesh.network.needs_relay(site, other) for other in others)
+    """Whether routers keep `site` from all other sites than the `lost` one, or from all that have devices.
+
+    No job's promise can cover its clients.
+    """
+    mesh = run.mesh
+    others = {name for name, other in mesh.sites.items() if other.runs} - {lost}
+    hosts = [name for name in others if mesh.floor.sites[name].devices]
+    is_alone = others > {site} and all(mesh.network.needs_relay(site, other) for other in others - {site})
+    has_relay = not others <= mesh.network.routers.keys()
+    return is_alone or (bool(hosts) and not has_relay and all(mesh.network.needs_relay(site, each) for each in hosts))
 
 
 def _limit_s(pause_s: float) -> float:
