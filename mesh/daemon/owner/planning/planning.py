@@ -305,7 +305,7 @@ class RingPlanner:
 
     def _goal_rivals(self) -> tuple[list[RunningJob], list[RunningJob]]:
         """The jobs whose fallback plans the means of this job's goal leave alone, whatever their ids, and the rest."""
-        priority, others = self._ring.job.priority, self._rivals(ahead_of=None)
+        priority, others = self._ring.job.claimant(Purpose.START).priority, self._rivals(ahead_of=None)
         rivals = [
             other
             for other in others
