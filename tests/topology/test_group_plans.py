@@ -142,3 +142,11 @@ def test_a_saved_mesh_keeps_its_groups():
     snapshot = mesh(["2 x RTX 4090", "L4"])
     assert [device.group is not None for device in snapshot.sites[0].devices] == [True, True, False]
     assert Snapshot.from_dict(snapshot.to_dict()) == snapshot == read_cluster(cluster_document(snapshot))[0]
+
+
+def test_the_gpus_of_a_failed_group_do_not_count_as_loaded_shards():
+    snapshot = mesh(["4 x H100"])
+    group = partition(snapshot, LARGE)
+    best = partition(snapshot.without_groups(), LARGE)
+    after = partition(snapshot.without_groups(), LARGE, previous=group, down=True)
+    assert groups(group) and after.predicted.request_ms < 1.25 * best.predicted.request_ms

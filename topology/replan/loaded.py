@@ -19,18 +19,21 @@ class LoadedWeights:
         self.whole_bytes = model.layers * self._layer(((0, model.kv_heads), (0, model.heads), (0, model.intermediate)))
         #: By `site/device`: layers, KV heads, query heads and columns, of shards and of standbys.
         self._spans: dict[str, tuple[tuple[int, int], Spans]] = {}
-        self._held_in: dict[str, str] = {}
+        #: By `site/device`: the weights' format, and the size of the GPU group, whose one worker shares with no other.
+        self._held_in: dict[str, tuple[str, int]] = {}
         self.bytes_by_device: dict[str, float] = {}
         for stage in previous.stages:
             for shard in stage.shards:
                 spans = shard.spans(model)
-                self._spans[shard.key], self._held_in[shard.key] = ((stage.start, stage.end), spans), shard.held
+                self._spans[shard.key] = (stage.start, stage.end), spans
+                self._held_in[shard.key] = shard.held, shard.group_size
                 layer = self._layer(spans)
                 self.bytes_by_device[shard.key] = (stage.end - stage.start) * layer
         for standby in previous.standbys:
             stage, shard = previous.stages[standby.stage], previous.held_by(standby)
             spans = shard.spans(model)
-            self._spans[standby.key], self._held_in[standby.key] = ((stage.start, stage.end), spans), shard.held
+            self._spans[standby.key] = (stage.start, stage.end), spans
+            self._held_in[standby.key] = shard.held, shard.group_size
         self._kept: dict[tuple[object, ...], dict[str, float]] = {}
 
     def _layer(self, spans: Spans) -> float:
@@ -45,8 +48,9 @@ class LoadedWeights:
         total: dict[str, float] = {}
         start = 0
         for each, layers in zip(candidate.fits, candidate.counts, strict=True):
+            group_size = len(each.nodes) * each.is_group
             for rank, node in enumerate(each.nodes):
-                if node.key in self._spans and self._held_in[node.key] == node.dtype:
+                if node.key in self._spans and self._held_in[node.key] == (node.dtype, group_size):
                     (old_start, old_end), spans = self._spans[node.key]
                     common = min(start + layers, old_end) - max(start, old_start)
                     if common > 0:

@@ -137,4 +137,4 @@ def intact(plan: Plan, lost: Collection[str]) -> list[Stage]:
 
 def _cuts(stage: Stage) -> list[tuple[object, ...]]:
     """What must stay the same in a stage for its workers to keep their KV caches, apart from its layers."""
-    return [(shard.key, shard.held, shard.kv_heads, shard.columns, shard.heads) for shard in stage.shards]
+    return [(each.key, each.held, each.group_size, each.kv_heads, each.columns, each.heads) for each in stage.shards]
