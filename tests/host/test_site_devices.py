@@ -55,6 +55,23 @@ def pair(**group):
     return site(*(replace(each, ggml_device=each.device.name.upper()) for each in gpus), local("cuda2", 24))
 
 
+@pytest.mark.parametrize(
+    ("owner", "had", "wanted", "displaced"),
+    [
+        ("former", {"cuda1": ()}, ("cuda0", ("cuda1",)), ["cuda1"]),
+        ("former", {"cuda0": ("cuda1",)}, ("cuda1", ()), ["cuda0"]),
+        ("former", {"cuda0": ("cuda1",)}, ("cuda0", ("cuda1",)), []),
+        ("former", {"cuda0": (), "cuda2": ("cuda3",)}, ("cuda0#1", ()), []),
+        ("present", {"cuda1": ()}, ("cuda0", ("cuda1",)), []),  # it serves while the group loads
+    ],
+)
+def test_a_former_owner_s_workers_make_way_where_a_group_forms_or_splits(owner, had, wanted, displaced):
+    shards = {slot: replace(STAGE, members=members, epoch=(1, owner)) for slot, members in had.items()}
+    job = HostedJob("x", shards=shards, reserved_bytes=dict.fromkeys(had, GIB))
+    slot, members = wanted
+    assert job.displaced_by(slot, replace(STAGE, members=members, epoch=(2, "present"))) == displaced
+
+
 def test_a_group_s_worker_takes_and_frees_memory_on_each_of_its_gpus():
     devices, first, second = pair()
     first.shards["cuda0"] = replace(STAGE, members=("cuda1",), member_bytes=15 * GIB, member_spare_bytes=GIB)

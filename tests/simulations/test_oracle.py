@@ -107,6 +107,8 @@ from simulations.seeds.run import play
         pytest.param(782319, id="the only relay is lost between a client and the ring"),
         pytest.param(782380, id="a stored job comes back at two sites"),
         pytest.param(782410, id="a goal no longer fits with the loads"),
+        pytest.param(782446, id="a successor forms a GPU group where the owner had a worker on each GPU"),
+        pytest.param(782510, id="a GPU group fails, and one GPU is faster than four shards"),
     ],
 )
 def test_the_oracle_finds_nothing_when(seed):

@@ -132,6 +132,19 @@ class HostedJob:
         """The devices on which a slot's worker computes: its own, and the others of its GPU group."""
         return (device_of(slot), *(self.shards[slot].members if slot in self.shards else ()))
 
+    def displaced_by(self, slot: str, then: Assignment) -> list[str]:
+        """The workers of a former owner that share a GPU with a slot's next shard `then`, where either is a GPU group.
+
+        The present owner could not release them before it had them, and no plan has both.
+        """
+        devices = {device_of(slot), *then.members}
+        return [
+            other
+            for other, shard in self.shards.items()
+            if other != slot and other in self.reserved_bytes and shard.epoch[1] != then.epoch[1]
+            if (shard.members or then.members) and devices.intersection(self.devices_of(other))
+        ]
+
     def while_loading(self, slot: str, then: Assignment) -> Assignment:
         """A slot's next shard `then`, with the KV caches that a shrinking GPU group keeps until it has loaded."""
         now = self.shards.get(slot) if slot in self.reserved_bytes else None

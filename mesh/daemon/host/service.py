@@ -129,6 +129,9 @@ class PeerService:
         if await self.leases.wait_for_claim(job, request.device, own):
             job = self._admit(request)
             reuse()
+        for slot in job.displaced_by(request.device, own):
+            await self._supervisor.end_worker(job, slot)
+            job = self._admit(request)
         for other, needed in ({} if request.grows else self.load.capacity.demands(job, request.device, own)).items():
             await self.load.spare.make_space(job, other, needed, progress)
             job = self._admit(request)
