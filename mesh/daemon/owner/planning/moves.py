@@ -128,6 +128,8 @@ class Moves:
         self._searched: dict[str, int] = {}
         #: The doubted GPUs that a plan has done without.
         self._left_out: frozenset[str] = frozenset()
+        #: The cause of the move whose workers load. If the epoch ends for another reason, the next one plans it again.
+        self.unfinished: Cause | None = None
 
     async def wait(self, info: ModelInfo) -> tuple[Plan, Cause]:
         """Wait until the ring should migrate. Returns the next plan, and the cause of the migration."""
@@ -138,6 +140,9 @@ class Moves:
             self._began_s = trio.current_time()
             self._seeks_free_at = self._began_s + STEADY_S
             self._compares_at = 0.0
+            if self.unfinished is not None and self.unfinished.how != DRAIN:
+                self._pending = self.unfinished, self._began_s
+            self.unfinished = None
         if requested.rebalance and ring.recovery_log.losses > self._losses_seen:
             self._losses_seen = ring.recovery_log.losses
             self._changed_s = trio.current_time()

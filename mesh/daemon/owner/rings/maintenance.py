@@ -99,8 +99,10 @@ class Maintenance:
                     if is_loaded or following == taken_over_by_mirrors(live):
                         await _switch(live, following, cause)
                     else:
+                        self._moves.unfinished = cause
                         await spares.yield_to(following)
                         await self._migrate(live, standbys, following, cause, nursery)
+                        self._moves.unfinished = None
             finally:
                 self.spares = None
 
