@@ -264,7 +264,7 @@ def test_the_other_chunks_go_to_the_prompt_with_the_least_left():
     for _ in range(12):
         answer(ring, work := ring.next())
         order += work.step.seq_ids
-    assert order[::2] == [1] * 6 and order[1::2] == [3, 2, 4, 3, 3, 3]
+    assert order[::2] == [1] * 6 and order[1::2] == [2, 3, 4, 3, 3, 3]
 
 
 @pytest.mark.parametrize(

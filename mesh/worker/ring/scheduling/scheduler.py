@@ -424,9 +424,11 @@ class Scheduler:
             return None
         oldest = None if is_packed else min(self._prefill, key=lambda seq: seq.preemption_order)
         served = None
-        for seq in sorted(
-            self._prefill, key=lambda seq: (seq is not oldest, seq.entered, len(seq.tokens) - seq.position)
-        ):
+
+        def turn(seq: SequenceState) -> tuple[bool, int]:
+            return seq is not oldest, len(seq.tokens) - seq.position if seq.entered else -1
+
+        for seq in sorted(self._prefill, key=turn):
             if seq.prefix_donor is not None:
                 seq_id, length = seq.prefix_donor
                 other = self._running.get(seq_id)
