@@ -109,6 +109,7 @@ from simulations.seeds.run import play
         pytest.param(782410, id="a goal no longer fits with the loads"),
         pytest.param(782446, id="a successor forms a GPU group where the owner had a worker on each GPU"),
         pytest.param(782510, id="a GPU group fails, and one GPU is faster than four shards"),
+        pytest.param(782661, id="a GPU dies, and its neighbour holds its layers with a shorter context"),
     ],
 )
 def test_the_oracle_finds_nothing_when(seed):

@@ -738,10 +738,10 @@ class RingPlanner:
 
     async def shortened_stopgap(self, info: ModelInfo, awaited: Plan) -> Plan | None:
         """A plan with a shorter context for while `awaited` lacks its weights, or would crawl; else None."""
-        snapshot = self._view.recent()
-        if self._losses.exclusions() or (is_at_hand := self._stopgap_test(awaited, snapshot)) is None:
+        if (is_at_hand := self._stopgap_test(awaited, self._view.recent())) is None:
             return None
-        return await self._shortened(partial(self.plan, info), is_at_hand)
+        sites, devices = next(iter(self._losses.exclusions()), (frozenset[str](), frozenset[str]()))
+        return await self._shortened(partial(self.plan, info, avoid=sites, taken=self._taken() | devices), is_at_hand)
 
     def _stopgap_test(self, awaited: Plan, snapshot: Snapshot) -> Callable[[Plan], bool] | None:
         """Whether a plan with a shorter context is a stopgap for `awaited`: see rule 2 of `topology.weights.rules`.
