@@ -198,15 +198,17 @@ async def test_no_command_waits_longer_than_its_deadline(monkeypatch):
         assert pool.pid("mute", "cpu") is None
 
 
-async def test_a_load_that_makes_progress_is_given_time(autojump_clock):
+@pytest.mark.parametrize("under_way", [1, 0], ids=["its own", "an earlier one that nobody waits for"])
+async def test_a_load_that_makes_progress_is_given_time(autojump_clock, under_way):
     worker = WorkerProcess("job", "cpu", lambda *event: None)
     worker._child = SimpleNamespace(send=lambda data: None)
+    worker.loads = dict.fromkeys((under_way, 1), assignment())
     loaded = []
 
     async def load():
         for done in range(1, 9):
             await trio.sleep(0.8 * workers.PREPARE_S)
-            worker._take(LoadProgressEvent(1, done, 8))
+            worker._take(LoadProgressEvent(under_way, done, 8))
         worker._take(CommandReply(1))
 
     async with trio.open_nursery() as nursery:

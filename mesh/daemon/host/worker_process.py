@@ -228,9 +228,9 @@ class WorkerProcess:
                 call.reply = event
                 call.done.set()
         elif isinstance(event, LoadProgressEvent):
-            call = self.calls.get(event.id)
-            if call is not None:
-                call.progress(event)
+            # A load waits for those before it, such as the one that a former owner has begun.
+            for number in self.calls.keys() & (self.loads.keys() if event.id in self.loads else {event.id}):
+                self.calls[number].progress(event)
         else:
             if isinstance(event, AliveEvent):
                 self._alive = event
