@@ -10,6 +10,7 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Final, NamedTuple
 
 import trio
@@ -286,11 +287,15 @@ class Moves:
         shunned |= set(map(device_of, self._ring.standbys.failed)) - devices_of(plan)
         if cause.change is Change.SPEED:
             shunned |= self._held_for_siblings(cause) - devices_of(plan)
-        following = await self._planning.elsewhere(info, must=False, terms=terms, shunned=shunned)
-        if doubted := self._doubted_members(plan, following):
-            self._left_out = doubted
-            return await self._planning.elsewhere(info, must=False, terms=terms, shunned=shunned | doubted)
-        return following
+        elsewhere = partial(self._planning.elsewhere, info, must=False)
+        following = await elsewhere(terms=terms, shunned=shunned)
+        if not (doubted := self._doubted_members(plan, following)):
+            return following
+        self._left_out = doubted
+        plans = [await elsewhere(terms=terms, shunned=shunned | doubted)]
+        if not any(stage.is_group for stage in plan.stages):  # else the gain would not be over the present plan
+            plans.append(await elsewhere(terms=terms._replace(without_groups=True), shunned=shunned))
+        return max(plans, key=lambda each: each.predicted.gain)
 
     def _doubted_members(self, plan: Plan, following: Plan) -> frozenset[str]:
         """All doubted GPUs (rule 10), if one of them would join a group at a site of the ring; else none."""

@@ -112,6 +112,8 @@ class MoveTerms(NamedTuple):
     is_last: bool = False
     #: Whether a refusal is only followed by another attempt, so that nobody reads what is missing.
     is_trial: bool = False
+    #: Whether each GPU gets a worker of its own.
+    without_groups: bool = False
 
 
 _UNMEASURED = MoveTerms()
@@ -255,6 +257,7 @@ class RingPlanner:
         held = self._held_bytes(smallest(ring.parked_plan or present)) if present and holds else {}
         self._preliminary = self._view.recent().preliminary
         snapshot = self._usable(avoid, taken).with_freed(held).with_freed(freed)
+        snapshot = snapshot.without_groups() if terms.without_groups else snapshot
         if present and not (ring.is_ready and len(present.standbys) >= constraints.standbys):
             snapshot = self._beside_rivals(snapshot)
         try:
