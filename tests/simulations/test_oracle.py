@@ -112,6 +112,7 @@ from simulations.seeds.run import play
         pytest.param(782661, id="a GPU dies, and its neighbour holds its layers with a shorter context"),
         pytest.param(782681, id="a successor inherits a standby that loads, and the owner is back without workers"),
         pytest.param(710048, id="a job crawls while a GPU is doubted"),
+        pytest.param(782729, id="a site is back without workers while its replacement loads"),
     ],
 )
 def test_the_oracle_finds_nothing_when(seed):

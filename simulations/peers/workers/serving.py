@@ -27,7 +27,7 @@ from simulations.peers.workers.timing import SimulatedGroup
 from transport import TransportError
 
 #: The minimum time of a load, and the time between two reports of its progress.
-MIN_LOAD_S, PROGRESS_S = 0.02, 5.0
+MIN_LOAD_S, PROGRESS_S = 0.02, 1.0
 
 
 class _LoaderThread:
