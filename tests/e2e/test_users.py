@@ -2,6 +2,7 @@
 
 import contextlib
 import time
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -81,6 +82,17 @@ def as_member(cluster, proof):
         yield connection
     finally:
         connection.close()
+
+
+@contextlib.contextmanager
+def suspended(processes):
+    for process in processes:
+        process.suspend()
+    try:
+        yield
+    finally:
+        for process in processes:
+            process.resume()
 
 
 def shown_to_fra(cluster, user):
@@ -237,11 +249,14 @@ def test_a_flood_beyond_the_quota_is_refused_and_says_when_to_try_again(cluster)
         carl.submit(cluster.model, constraints=ASKED, share=False)
     cluster.job.grant("carl")
     theirs = carl.job(cluster.job.id)
-    with theirs.stream(PROMPT, max_tokens=80, ignore_eos=True) as stream:
-        next(stream)
+    # Suspended workers keep the admitted request open until the other one has arrived.
+    with ThreadPoolExecutor(2) as pool, suspended(cluster.fleet.workers("ams")):
+        both = {pool.submit(theirs.generate, PROMPT, max_tokens=80, ignore_eos=True) for _ in range(2)}
+        refused = next(as_completed(both, ASK_S))
         with pytest.raises(QuotaExceeded, match="carl has 1 of 1 requests at once"):
-            theirs.generate(PROMPT, max_tokens=1)
-        stream.result()
+            refused.result()
+    (admitted,) = both - {refused}
+    assert len(admitted.result().token_ids) == 80
     with pytest.raises(QuotaExceeded, match=r"a quota of 100 a minute here.*try again in \d+ s"):
         theirs.generate(PROMPT, max_tokens=80)
     first.cancel()
