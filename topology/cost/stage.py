@@ -109,6 +109,11 @@ class Fit:
     is_group: bool = False
 
     @property
+    def group_size(self) -> int:
+        """The number of GPUs in the stage's GPU group, or 0 if each device has a worker of its own."""
+        return len(self.nodes) if self.is_group else 0
+
+    @property
     def sharding(self) -> Sharding | None:
         """How the stage is split if it has shards of llama.cpp; otherwise None."""
         return _sharding(self.nodes)

@@ -20,20 +20,20 @@ class LoadedWeights:
         #: By `site/device`: layers, KV heads, query heads and columns, of shards and of standbys.
         self._spans: dict[str, tuple[tuple[int, int], Spans]] = {}
         #: By `site/device`: the weights' format, and the size of the GPU group, whose one worker shares with no other.
-        self._held_in: dict[str, tuple[str, int]] = {}
+        self._held_as: dict[str, tuple[str, int]] = {}
         self.bytes_by_device: dict[str, float] = {}
         for stage in previous.stages:
             for shard in stage.shards:
                 spans = shard.spans(model)
                 self._spans[shard.key] = (stage.start, stage.end), spans
-                self._held_in[shard.key] = shard.held, shard.group_size
+                self._held_as[shard.key] = shard.held, shard.group_size
                 layer = self._layer(spans)
                 self.bytes_by_device[shard.key] = (stage.end - stage.start) * layer
         for standby in previous.standbys:
             stage, shard = previous.stages[standby.stage], previous.held_by(standby)
             spans = shard.spans(model)
             self._spans[standby.key] = (stage.start, stage.end), spans
-            self._held_in[standby.key] = shard.held, shard.group_size
+            self._held_as[standby.key] = shard.held, shard.group_size
         self._kept: dict[tuple[object, ...], dict[str, float]] = {}
 
     def _layer(self, spans: Spans) -> float:
@@ -48,9 +48,8 @@ class LoadedWeights:
         total: dict[str, float] = {}
         start = 0
         for each, layers in zip(candidate.fits, candidate.counts, strict=True):
-            group_size = len(each.nodes) * each.is_group
             for rank, node in enumerate(each.nodes):
-                if node.key in self._spans and self._held_in[node.key] == (node.dtype, group_size):
+                if node.key in self._spans and self._held_as[node.key] == (node.dtype, each.group_size):
                     (old_start, old_end), spans = self._spans[node.key]
                     common = min(start + layers, old_end) - max(start, old_start)
                     if common > 0:

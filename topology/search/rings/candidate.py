@@ -182,7 +182,7 @@ def shards_of(fit: Fit, start: int, end: int) -> tuple[Shard, ...]:
             backend=node.format.backend if node.format else "",
             format=node.format.name if node.format else "",
             kind=node.kind,
-            group_size=len(fit.nodes) * fit.is_group,
+            group_size=fit.group_size,
         )
         for rank, node in enumerate(fit.nodes)
     )

@@ -417,8 +417,8 @@ class Scheduler:
 
         None gets two in a row while others wait. The oldest gets every second one, because with equal turns a queue of
         long prompts would give all its first tokens at the end. For the same reason the other turns go to the one with
-        the least left, after a first chunk for each new one. A sequence whose prefix another sequence is still
-        computing waits for that.
+        the least left, after a first chunk for each new one in the order of arrival. A sequence whose prefix another
+        sequence is still computing waits for that.
         """
         if not self._prefill:
             return None
