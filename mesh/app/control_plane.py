@@ -255,6 +255,7 @@ class ControlPlane:
         )
         leases = self.service.leases
         leases.owner_of, leases.has_claim, leases.alive = self.peer.owner_of, self.peer.has_claim, self.view.alive
+        leases.is_forgotten = self.peer.is_forgotten
         self.power = self.view.sleepers = Power(
             config,
             gossip,

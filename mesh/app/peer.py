@@ -329,6 +329,11 @@ class Peer:
         lost = owned(self._gossip.lost_entries("jobs", PARKED_S), self._proves, lambda site: not alive(site)).get(job)
         return None if lost is None or job in self.withdrawn() else (lost[0], PublishedJob())
 
+    def is_forgotten(self, job: str, owner: str) -> bool:
+        """Whether gossip has dropped a job's `owner`, as it does a minute after a goodbye, but the job may go on."""
+        is_shut_out = self._cluster is not None and self._cluster.is_shut_out
+        return self._gossip.member(owner) is None and not is_shut_out and job not in self.withdrawn()
+
     def has_claim(self, job: str, site: str) -> bool:
         """Whether a site publishes a job and proves its right to it, whatever other sites claim."""
         return job in owned({site: self._gossip.entry(site, "jobs")}, self._proves, lambda site: True)

@@ -62,6 +62,20 @@ def test_parked_workers_end_after_some_minutes():
         assert mesh.answers("b", mesh.served())
 
 
+def test_workers_stay_as_long_for_an_owner_that_was_stopped_as_for_a_lost_one():
+    with running("abcd") as mesh:
+        job = mesh.submit({"stages": 4})
+        (host,) = set("bcd") - set(job.successors.sites)
+        before = workers(mesh, host)
+        for site in job.successors.sites:
+            mesh.begin("freeze", PARKED_S - 60, site)
+        mesh.stop("a", "leave")
+        mesh.wait(PARKED_S - 70)
+        assert workers(mesh, host) == before
+        mesh.start("a")
+        assert mesh.answers("a", mesh.served())
+
+
 def test_another_job_takes_the_memory_of_parked_workers():
     with running("abc") as mesh:
         first = mesh.submit({"sites": ["a", "b"]})

@@ -70,6 +70,8 @@ class Leases:
         self.has_claim: Callable[[str, str], bool] = lambda job, site: False
         #: Whether gossip counts a site as alive.
         self.alive: Callable[[str], bool] = lambda site: True
+        #: Whether a job may still come back, although gossip has forgotten its owner: by the job's id and that site.
+        self.is_forgotten: Callable[[str, str], bool] = lambda job, site: False
         self.lease_s = LEASE_S
         self.may_park = True
 
@@ -242,6 +244,8 @@ class Leases:
         if any(self._load.capacity.of(slot).device.exclusive for slot in slots):
             return None  # no other worker could open the device
         _, entry = self._owner_and_entry(job)
+        if entry is None and job.parked and self.is_forgotten(job_of_ring(job.id), job.epoch[1]):
+            return PublishedJob()
         return None if entry is None or entry.state in ENDED else entry
 
     def _park(self, job: HostedJob, nursery: trio.Nursery) -> None:
