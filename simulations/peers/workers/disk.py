@@ -24,3 +24,15 @@ def work_left_s(left_s: Mapping[_Reader, float]) -> dict[_Reader, float]:
         work_s += (left_s[reader] - since_s) / (len(left_s) - len(found))
         found[reader], since_s = work_s, left_s[reader]
     return found
+
+
+def joined(twins: Mapping[_Reader, float], reader: _Reader, *, whole_s: float, cached_s: float) -> dict[_Reader, float]:
+    """The work of `twins`, which read the same bytes, and of a further `reader` of those bytes.
+
+    The page cache lets the disk read each byte once. So all share the work that is left, and the further reader copies
+    what it has missed from the cache. All the bytes take `whole_s` from the disk, and `cached_s` from the cache.
+    """
+    left_s = sum(twins.values())
+    share_s = left_s / (len(twins) + 1)
+    missed = 1 - left_s / whole_s if whole_s > left_s else 0.0
+    return {**dict.fromkeys(twins, share_s), reader: share_s + missed * cached_s}

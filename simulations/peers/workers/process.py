@@ -34,7 +34,7 @@ from simulations.peers.stand_ins import MODEL
 from simulations.peers.virtual.network import PeerNetwork
 from simulations.peers.virtual.pipes import Input, VirtualStdout
 from simulations.peers.virtual.process import Livelock, VirtualProcess
-from simulations.peers.workers.disk import durations_s, work_left_s
+from simulations.peers.workers.disk import durations_s, joined, work_left_s
 from simulations.peers.workers.fabric import VirtualFabric
 from simulations.peers.workers.habits import GpuHabits
 from simulations.peers.workers.overheads import WorkerOverheads
@@ -135,6 +135,8 @@ class SimulatedWorker:
         self.devices: tuple[str, ...] = (self.device,)
         self.world = world
         self._reading_until_s = -math.inf
+        #: The model, the columns and the layers of its last read.
+        self._reading: tuple[str, tuple[int, int], frozenset[int]] | None = None
         self.returncode: int | None = None
         self.exited_s = math.inf
         #: When its site last gave it to another job or slot.
@@ -235,8 +237,13 @@ class SimulatedWorker:
         cached = len(cache.cached_layers(shard) & layers)
         seconds = (len(layers) - cached) * layer_bytes / world.read_bytes_per_s
         seconds += cached * layer_bytes / max(CACHED_BYTES_PER_S, world.read_bytes_per_s)
-        work_s = self._disk_work_s()
-        work_s[self] = work_s.get(self, 0.0) + seconds
+        work_s, self._reading = self._disk_work_s(), (shard.model, shard.shard.columns, frozenset(layers))
+        twins = {worker: work for worker, work in work_s.items() if worker._reading == self._reading}
+        if twins and cache.has_room and self not in work_s:
+            cached_s = min(seconds, len(layers) * layer_bytes / CACHED_BYTES_PER_S)
+            work_s |= joined(twins, self, whole_s=seconds, cached_s=cached_s)
+        else:
+            work_s[self] = work_s.get(self, 0.0) + seconds
         self._share_disk(work_s)
         if cache.has_room:
             self.later(self.reading_s, cache.add, shard, layer_bytes)
