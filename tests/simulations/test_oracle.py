@@ -113,6 +113,9 @@ from simulations.seeds.run import play
         pytest.param(782681, id="a successor inherits a standby that loads, and the owner is back without workers"),
         pytest.param(710048, id="a job crawls while a GPU is doubted"),
         pytest.param(782729, id="a site is back without workers while its replacement loads"),
+        pytest.param(783130, id="an owner restarts beside the loaded workers of a shorter context"),
+        pytest.param(783263, id="an owner stays away for over a minute after an orderly stop"),
+        pytest.param(783119, id="two replicas read the same weights at one site"),
     ],
 )
 def test_the_oracle_finds_nothing_when(seed):

@@ -116,8 +116,8 @@ class Revival:
     async def _wait_for_plan(self, runner: RingRunner, info: ModelInfo) -> Plan:
         """Return the job's stored plan if it still fits, so that no weights are transferred, or else a new plan.
 
-        A job that has dropped a constraint, or whose named draft is back, is planned again, unless that costs a long
-        transfer (rule 8 of `topology.weights.rules`). Waits until a plan is possible.
+        A job that has dropped a constraint, or whose named draft is back, is planned again, unless its workers are
+        still loaded, or that costs a long transfer (rule 8 of `topology.weights.rules`). Waits for a possible plan.
         """
         stored, constraints = self._stored, runner.ring.job.wanted
         is_same_model = stored.info is not None and stored.info.spec == info.spec
@@ -128,11 +128,10 @@ class Revival:
         while True:
             snapshot = self._view.snapshot()
             fitting = former if former is not None and fits(former, snapshot) else None
-            if fitting is not None and not (
-                dropped(constraints, fitting, rings=1 + len(fitting.replicas))
-                or is_draft_back(info, fitting, constraints)
-            ):
-                return fitting
+            if fitting is not None and not is_draft_back(info, fitting, constraints):
+                is_whole = not dropped(constraints, fitting, rings=1 + len(fitting.replicas))
+                if is_whole or (constraints.rebalance and self._is_loaded(fitting)):
+                    return fitting
             try:
                 plan = await runner.planning.plan(info)
             except (TopologyError, PlanError, PeerBusy) as error:
@@ -154,6 +153,10 @@ class Revival:
                 await trio.sleep(LOOK_S)
                 while free_units(self._view.recent()) == free_units(snapshot):  # noqa: ASYNC110 - as `Shortage` does
                     await trio.sleep(LOOK_S)
+
+    def _is_loaded(self, plan: Plan) -> bool:
+        """Whether the workers of a plan's first ring have outlived this peer."""
+        return all(self._view.has_workers(shard.site, self._stored.id) for shard in plan.shards)
 
     async def _wait_for_parking(self, job: str, former: Plan) -> None:
         """Wait while workers that have outlived this peer take the memory of their own plan, until hosts park them."""
