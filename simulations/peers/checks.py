@@ -560,8 +560,7 @@ def workers_are_those_of_plans(simulation: CheckedRun) -> Iterator[str]:
 
 def _is_retired(simulation: CheckedRun, worker: SimulatedWorker) -> bool:
     """Whether a worker has retired, and its time for that is not over."""
-    peer = simulation.sites[worker.site].peer
-    record = peer and peer._service.load.jobs.by_name.get(worker.job)
+    record = simulation.sites[worker.site].hosted(worker.job)
     return bool(record and record.is_retired) and worker.now_s() - worker.renamed_s < RETIRED_S + LEASE_S
 
 

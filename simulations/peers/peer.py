@@ -23,6 +23,7 @@ from mesh.app.sleeping import serve_until_departure, stop_machine
 from mesh.common.address import outbound_address
 from mesh.config import PeerConfig
 from mesh.config.values import OFF
+from mesh.daemon.host.hosted import HostedJob
 from mesh.daemon.host.places import CONNECT_S
 from mesh.daemon.host.prefixes import SitePrefixes
 from mesh.daemon.host.speed_test import TEST_S
@@ -132,6 +133,10 @@ class SimulatedSite:
     def stays(self) -> bool:
         """Whether the site's peer is running, and has not been asked to leave the mesh."""
         return self.runs and not self._leave.is_set()
+
+    def hosted(self, name: str) -> HostedJob | None:
+        """The peer's record of the workers that run under a name, if it has one."""
+        return None if self.peer is None else self.peer._service.load.jobs.by_name.get(name)
 
     def owns(self, job: str) -> bool:
         """Whether the site's peer owns the job with this id."""

@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from mesh.daemon.host.leases import LEASE_S, PARKED_S
+from mesh.daemon.host.retired import RETIRED_S
 from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.job import OwnedJob
 from mesh.protocol.assignment import Assignment
@@ -107,6 +109,8 @@ class RunHistory:
         self._clients = clients
         self._loaded: dict[SimulatedWorker, LoadedShard] = {}
         self._sizes: dict[SimulatedWorker, int] = {}
+        #: Since when each worker is parked, and whether it is retired.
+        self._parked_s: dict[tuple[SimulatedWorker, bool], float] = {}
 
     def look(self) -> None:
         """Record the present state."""
@@ -157,9 +161,27 @@ class RunHistory:
         ]
         # A step may crash its worker long after a poison prompt has entered it.
         sound = {worker: shard for worker, shard in before.items() if worker.returncode != -signal.SIGSEGV}
+        for worker in self._note_parked():
+            sound.pop(worker, None)
         gone = ((min(now_s, worker.exited_s), shard) for worker, shard in sound.items() if worker not in self._loaded)
         self.ended += ((at_s, shard) for at_s, shard in gone if self._was_healthy(shard))
         self.ended = [each for each in self.ended if now_s - each[0] > NOTICED_S or not _made_room(each[1], grown)]
+
+    def _note_parked(self) -> list[SimulatedWorker]:
+        """Record which workers are parked, and return those that have been so for the whole time that sites grant.
+
+        Nobody can foresee that an outage ends just after that time.
+        """
+        now_s, before, self._parked_s = self.mesh.clock.now_s, self._parked_s, {}
+        for worker in self._loaded:
+            record = self.mesh.sites[worker.site].hosted(worker.job)
+            if record is not None and worker.name.partition("/")[2] in record.parked:
+                self._parked_s[worker, record.is_retired] = before.get((worker, record.is_retired), now_s)
+        return [
+            worker
+            for (worker, is_retired), since_s in before.items()
+            if now_s - since_s >= (RETIRED_S if is_retired else PARKED_S - LEASE_S) - NOTICED_S
+        ]
 
     def _was_struck(self, job: str, since_s: float, shards: Sequence[LoadedShard]) -> bool:
         """Whether a later fault or poison prompt has hit one of a job's `shards`, which nobody could foresee.

@@ -79,12 +79,23 @@ def _broken_promise(run: RunHistory, watched: WatchedJob) -> Iterator[Finding]:
     # The status names only its worst loss, so only that one can be too short.
     has_resumed = all(client.token_at_s > loss.began_s + NOTICED_S for client in clients)
     is_worst = fault.sites == (survival.site,) and loss.ended_s == math.inf
-    # No promise counts on the memory of another job, which that job leaves only if it finds no place after the loss.
-    left = (ring for other in run.jobs.values() if other.down_since_s < math.inf for ring in other.rings.values())
-    used = watched.job.plan.needed_bytes.keys() if watched.job.plan else ()
-    has_windfall = any(device_of(shard.key) in used for ring in left for stage in ring for shard in stage.shards)
-    if is_worst and has_resumed and not has_windfall and promised_s > _limit_s(now_s - loss.began_s):
+    is_early = is_worst and has_resumed and promised_s > _limit_s(now_s - loss.began_s)
+    if is_early and not _has_windfall(run, watched, loss.began_s):
         yield Finding(PROMISE, f"{said}, it answered within {now_s - loss.began_s:.0f} s")
+
+
+def _has_windfall(run: RunHistory, watched: WatchedJob, lost_s: float) -> bool:
+    """Whether a job's clients have profited from something that no promise may count on.
+
+    That is the memory of another job, which that job leaves only if it finds no place after the loss; a page cache,
+    which the kernel may drop; or a partition that has put them on the side with the ring, and the owner on the other.
+    """
+    job = watched.job
+    left = (ring for other in run.jobs.values() if other.down_since_s < math.inf for ring in other.rings.values())
+    used = job.plan.needed_bytes.keys() if job.plan else ()
+    has_memory = any(device_of(shard.key) in used for ring in left for stage in ring for shard in stage.shards)
+    has_cache = any(job.id in name and at_s >= lost_s for name, at_s in run.mesh.floor.cache_hit_s.items())
+    return has_memory or has_cache or any(other.id == job.id and not other.is_ready for other in run.owned)
 
 
 def _queue_s(watched: WatchedJob, clients: Sequence[ClientLog]) -> float:

@@ -74,6 +74,8 @@ class WorkerWorld:
     read_bytes_per_s: float = LOAD_BYTES_PER_S
     #: The page cache of each machine whose workers have read weights since it booted.
     page_caches: dict[str, PageCache] = field(default_factory=dict)
+    #: When a worker of each job last found weights in a page cache.
+    cache_hit_s: dict[str, float] = field(default_factory=dict)
     overheads: WorkerOverheads = field(default_factory=WorkerOverheads)
     habits: GpuHabits = field(default_factory=GpuHabits)
     #: See `simulations.peers.tokens.next_token`.
@@ -234,7 +236,8 @@ class SimulatedWorker:
             return 0.0
         world = self.world
         cache = world.page_caches.setdefault(self.site, PageCache.of(world.sites.get(self.site)))
-        cached = len(cache.cached_layers(shard) & layers)
+        if cached := len(cache.cached_layers(shard) & layers):
+            world.cache_hit_s[self.job] = self._clock.now_s
         seconds = (len(layers) - cached) * layer_bytes / world.read_bytes_per_s
         seconds += cached * layer_bytes / max(CACHED_BYTES_PER_S, world.read_bytes_per_s)
         work_s, self._reading = self._disk_work_s(), (shard.model, shard.shard.columns, frozenset(layers))
