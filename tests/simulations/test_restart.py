@@ -14,6 +14,7 @@ from mesh.errors import ModelError, NotAllowed, PeerUnreachable, PlanError
 from mesh.wire.v1 import peer_pb2
 from mesh.wire.v1.mesh_pb2 import DrainRequest
 from simulations.peers import peer
+from simulations.peers.injector import YEAR_S
 from simulations.seeds.faults import Fault
 from simulations.seeds.toy import Scenario
 from tests.support.simulations.sites import SITES, running
@@ -428,3 +429,19 @@ def test_a_model_that_is_cancelled_just_after_its_former_owner_yielded_stays_awa
         for _ in range(20):
             mesh.wait(0.5)
             assert not mesh.jobs()
+
+
+def test_a_site_renews_its_certificate_at_once_although_the_last_renewal_took_many_attempts():
+    with running("ab") as mesh:
+        identities = mesh.simulation.identities
+
+        def is_valid():
+            return identities.wall_s("b") < identities.clusters["b"].identity.certificate.not_after_s
+
+        mesh.stop("a")
+        identities.skipped_s += 2 * YEAR_S
+        mesh.wait(40)
+        mesh.start("a")
+        mesh.until(is_valid, within_s=10)
+        identities.skipped_s += 2 * YEAR_S
+        mesh.until(is_valid, within_s=5)

@@ -42,7 +42,7 @@ logger = logging.getLogger(__name__)
 
 #: The intervals of keyring maintenance, of saving other sites' certificates, and of renewal attempts.
 TURN_S, SAVE_S, RENEW_S = 1.0, 60.0, 60.0
-#: The longest interval of renewal attempts once the certificate has expired, because no site hears this one until then.
+#: The longest interval of renewal attempts while the certificate is not valid, because no site hears this one then.
 EXPIRED_RENEW_S = 5.0
 #: The timeout of a request for a keyring or a certificate. It may be the first call to a site, which takes six round
 #: trips that nobody has measured yet. A site that is down fails sooner, when its address is checked.
@@ -408,10 +408,13 @@ class Cluster:
                 except (MeshError, trio.TooSlowError) as error:
                     if logged != (logged := str(error) or "no answer"):
                         logger.warning("the certificate of this site was not renewed yet: %s", logged)
-            else:
-                retries.reset()  # a machine may wake with an expired one at any moment
-            has_expired = self.wall() > self.identity.certificate.not_after_s
-            await trio.sleep(min(retries.next_s(), EXPIRED_RENEW_S if has_expired else RENEW_S))
+            if not self._needs_certificate():
+                retries.reset()  # a machine may wake with an expired one, or get its clock set, at any moment
+            await trio.sleep(min(retries.next_s(), RENEW_S if self._is_certificate_valid() else EXPIRED_RENEW_S))
+
+    def _is_certificate_valid(self) -> bool:
+        certificate = self.identity.certificate
+        return certificate.not_before_s <= self.wall() <= certificate.not_after_s
 
     def _needs_certificate(self) -> bool:
         """Whether the certificate is old, or was issued while the clocks were ahead."""
@@ -423,8 +426,7 @@ class Cluster:
         identity = self.identity
         if self.authority is not None:
             return self.authority.renew(identity.csr(), identity.site, identity.certificate.fingerprint, self.wall())
-        is_valid = identity.certificate.not_before_s <= self.wall() <= identity.certificate.not_after_s
-        if self._reissue is not None and not is_valid:
+        if self._reissue is not None and not self._is_certificate_valid():
             return await trio.to_thread.run_sync(self._reissue, identity, abandon_on_cancel=True)
         with trio.fail_after(ASK_S):
             return await peer(self.authority_site(gossip)).renew(identity.csr())
