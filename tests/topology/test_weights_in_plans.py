@@ -66,6 +66,16 @@ def test_hugging_face_is_a_source_at_its_measured_rate():
     assert time_to_serve(Disks(snapshot, MODEL), [stage("c", 10, 20)]).wait_s == math.inf
 
 
+def test_sources_do_not_add_up_beyond_a_symmetric_line():
+    snapshot = mesh(site("a", (0, 80)), site("b"), site("c", (0, 80)), rate=50 * LINE)
+    assert layers_s(snapshot, stage("b", 10, 20)) == pytest.approx(10 / 50)
+
+
+def test_a_site_adds_nothing_to_a_line_that_hugging_face_fills():
+    snapshot = mesh(site("a", (0, 80), at_hub=True), site("b", hub_bandwidth=2 * LINE))
+    assert layers_s(snapshot, stage("b", 10, 20)) == pytest.approx(5)
+
+
 def test_a_line_that_nobody_has_measured_counts_as_its_way_back():
     snapshot = mesh(site("a", (0, 80)), site("b"))
     guessed = replace(snapshot, links=(Link("a", "b", 0.02), snapshot.links[1]))

@@ -24,6 +24,8 @@ from topology.weights.lines import Lines, lines_of
 MAX_SOURCES: Final = 4
 #: A link with less than this share of its source's uplink is limited by its target's downlink.
 _AT_UPLINK: Final = 0.8
+#: A line with at least this uplink, 800 Mbit/s, is fibre or in a data centre.
+_SYMMETRIC_BYTES_PER_S: Final = 100e6
 #: The share of a line's measured rate that weights get: they leave some of it to the household.
 GOODPUT: Final = 0.9
 _MAX_COMMON_BYTES: Final = 64 << 20
@@ -99,7 +101,7 @@ class Disks:
         """Estimate the transfer of what these stages' sites lack, or `only` some of those sites.
 
         All sites fetch at once. Each takes a layer from its holders in proportion to their rates, and all that a site
-        sends or relays over its line shares its uplink.
+        sends or relays over its line shares its uplink. Sources add up as far as the site's line may allow.
         """
         wanted: dict[str, dict[int, float]] = defaultdict(lambda: defaultdict(float))
         for stage in stages:
@@ -131,6 +133,7 @@ class Disks:
         lines = self._lines
         sources = sources or {_HUB: self._hub_rate(site) or lines.downlink(site)}
         seconds = size / GOODPUT / sum(sources.values())
+        busy_s["line", site] += size / GOODPUT / self._line_rate(site, sources)
         for source, rate in sources.items():
             busy_s["link", source, site] += seconds
             for link in lines.legs(source, site):
@@ -138,6 +141,16 @@ class Disks:
                     busy_s["uplink", link.source] += seconds * rate / lines.uplink(link.source)
                 if link.rtt_s < LINE_RTT_S or link.bandwidth < _AT_UPLINK * lines.uplink(link.source):
                     busy_s["downlink", link.target] += seconds * rate / lines.downlink(link.target)
+
+    def _line_rate(self, site: str, sources: Mapping[str, float]) -> float:
+        """The most bytes/s that a site can take from these sources together; infinite if nothing tells.
+
+        Hugging Face fills most lines by itself. And a fast line is no faster down than up.
+        """
+        lines, hub_rate = self._lines, sources.get(_HUB, 0.0)
+        if lines.uplink(site) >= _SYMMETRIC_BYTES_PER_S:
+            return max(hub_rate, lines.uplink(site), lines.downlink(site))
+        return max(hub_rate, sum(sources.values()) - hub_rate) if hub_rate else math.inf
 
     def _holders_of(self, layer: int) -> frozenset[str]:
         if layer not in self._holders:
