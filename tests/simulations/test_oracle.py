@@ -116,6 +116,7 @@ from simulations.seeds.run import play
         pytest.param(783130, id="an owner restarts beside the loaded workers of a shorter context"),
         pytest.param(783263, id="an owner stays away for over a minute after an orderly stop"),
         pytest.param(783119, id="two replicas read the same weights at one site"),
+        pytest.param(782428, id="a site and the hub together are no faster than the line"),
     ],
 )
 def test_the_oracle_finds_nothing_when(seed):

@@ -132,7 +132,12 @@ class PeerService:
         for slot in job.displaced_by(request.device, own):
             await self._supervisor.end_worker(job, slot)
             job = self._admit(request)
-        for other, needed in ({} if request.grows else self.load.capacity.demands(job, request.device, own)).items():
+        demands = {} if request.grows else self.load.capacity.demands(job, request.device, own)
+        for slot, needed in {request.device: memory_bytes, **demands}.items():
+            if needed > self.load.capacity.room_bytes(job, slot):  # an owner does not wait for a slow release
+                await self._supervisor.wait_for_exits(slot)
+                job = self._admit(request, begins=True)
+        for other, needed in demands.items():
             await self.load.spare.make_space(job, other, needed, progress)
             job = self._admit(request)
         await self._make_space(request, job, request.device, memory_bytes, progress, reuse=reuse)

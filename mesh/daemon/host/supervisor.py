@@ -14,6 +14,7 @@ from mesh.daemon.host.site_load import SiteLoad
 from mesh.daemon.host.workers import PoolEvent, WorkerPool
 from mesh.daemon.host.workloads import HostedWorkload, WorkerSlots
 from mesh.errors import MeshError, ModelMissing, RequestError
+from topology.plan import device_of
 
 
 async def cleared(device: str) -> None:
@@ -39,6 +40,8 @@ class WorkerSupervisor:
         self._pool = pool
         self._load = load
         self._cleared = cleared
+        #: For each worker that is ending: an event for when its memory is free, and its devices.
+        self._ending: dict[trio.Event, tuple[str, ...]] = {}
         slots = WorkerSlots(pool, load.capacity, self.end_worker)
         self._workloads = {name: make(slots) for name, make in workloads.items()}
 
@@ -131,12 +134,20 @@ class WorkerSupervisor:
         await self._stop(job, device)
         self._load.notify()
 
+    async def wait_for_exits(self, slot: str) -> None:
+        """Wait for the workers that are ending on a slot's device. Each is killed within seconds."""
+        for freed in [freed for freed, devices in self._ending.items() if device_of(slot) in devices]:
+            await freed.wait()
+
     async def _stop(self, job: HostedJob, device: str) -> None:
-        begun = job.begun[device]
+        begun, freed = job.begun[device], trio.Event()
         job.end_observers()
+        self._ending[freed] = job.devices_of(device)
         try:
             await self._pool.release(job.name, device)
         finally:
+            del self._ending[freed]
+            freed.set()
             if job.begun[device] == begun:  # else another worker has the device and its memory now
                 for each in self._workloads.values():
                     each.worker_ended(job, device)
