@@ -355,6 +355,12 @@ def test_a_standby_keeps_up_with_a_prompt_although_its_source_looks_only_between
             answer()
 
 
+def test_a_far_standby_catches_up_with_many_streams_that_each_lag_by_less_than_a_piece():
+    mirror, _, sent, _ = mirrored(16, 64)
+    assert mirror.tick()
+    assert [each.rows for each in sent] == [128] * 8 and sent[-1].lag_rows == 0
+
+
 def test_a_standby_that_does_not_answer_is_sent_no_more_than_two_chunks():
     mirror, _, sent, _ = mirrored(1, 6 * CHUNK)
     assert mirror.tick()

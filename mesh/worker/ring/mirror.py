@@ -207,10 +207,15 @@ class Mirror:
         return fork if fork is not None and (fork.source in self._sent or self._ready(fork.source)) else None
 
     def _step(self, min_rows: int) -> bool:
-        """Send one batch of rows over all sequences, starting with the sequences that lag most."""
+        """Send one batch of rows over all sequences, starting with the sequences that lag most.
+
+        One sequence has to lag by `min_rows`. `NEAR` rows will do if all together fill a piece, as when several prompts
+        share each chunk.
+        """
         sequences = [each for each in self._sequences() if self._forked(each[0].seq_id) is None]
         sequences.sort(key=lambda each: -self._num_missing(each[0].seq_id))
-        if not sequences or self._num_missing(sequences[0][0].seq_id) < min_rows:
+        missing = [max(0, self._num_missing(last.seq_id)) for last, _ in sequences]
+        if max(missing, default=0) < (min(min_rows, NEAR) if sum(missing) >= self._max_rows else min_rows):
             return False
         parts, budget = [], self._max_rows
         for last, request in sequences:
