@@ -86,3 +86,26 @@ async def test_it_ends_early_if(autojump_clock, why):
             await service.drop_revoked("owner")
         await trio.sleep(LEASE_S / 2)
         assert len(pool.released) == 1
+
+
+@pytest.mark.parametrize("is_shortened", [True, False])
+async def test_a_load_that_a_recovery_gives_up_goes_on_while_the_job_lacks_its_context(autojump_clock, is_shortened):
+    async with serving() as (service, pool):
+        service.leases.owner_of = lambda job: ("owner", PublishedJob(state="recovering", epoch=2))
+        await service.prepare(prepare(JOB), unheard)
+        pool.is_loading, pool.is_loaded = lambda job, slot: True, lambda job, slot: False
+        await service.release(peer_pb2.ReleaseRequest(job=JOB, epoch=epoch(2), may_retire=True))
+        assert service.load.spare.by_device() == {"cpu0": 600}
+        service.leases.owner_of = lambda job: ("owner", PublishedJob(state="ready", epoch=2, shortened=is_shortened))
+        await trio.sleep(3 * LEASE_S)
+        assert bool(pool.released) != is_shortened
+
+
+async def test_a_new_worker_waits_for_the_memory_of_one_that_is_ending(autojump_clock):
+    async with serving() as (service, pool), trio.open_nursery() as nursery:
+        await service.prepare(prepare(JOB), unheard)
+        pool.release = lambda job, slot: trio.sleep(2)
+        nursery.start_soon(service.release, peer_pb2.ReleaseRequest(job=JOB, epoch=epoch(2)))
+        await trio.sleep(1)
+        await service.prepare(prepare(JOB, 2, device="cpu0#1"), unheard)
+        assert [job.reserved_bytes for job in service.load.jobs] == [{"cpu0#1": 600}]

@@ -19,6 +19,8 @@ Rules:
    longer while the job fetches weights for a replacement. They end sooner if the site is paused or drained, and 5 s
    after the site was revoked. They retire or end 5 s after the job has gone on without them, with its whole context
    (`mesh.daemon.host.retired`).
+6. A ring may give up a load for a stopgap with a shorter context, and will then soon ask for the same load again. So
+   the workers that load at a site which a recovering ring leaves are parked, and go on loading.
 
 Example: a site's line fails. After 5 s its workers are parked (rule 2). If the line is back after a minute and the job
 still waits, the next epoch adopts them, and loads nothing (rule 4). If the job serves elsewhere by then, they
@@ -109,6 +111,16 @@ class Leases:
         if (entry := self._entry_if_parkable(job)) is not None and not entry.confined:
             for slot in sorted(slots):
                 self._retired.retire(job, slot)
+
+    def park_loading(self, job: HostedJob) -> frozenset[str]:
+        """Park the workers that still load for a ring that leaves this site (rule 6), and return their slots."""
+        entry = self._entry_if_parkable(job)
+        if entry is None or entry.confined or not _needs_workers(entry):
+            return frozenset()
+        loading = frozenset(slot for slot in job.reserved_bytes if self._pool.is_loading(job.name, slot))
+        job.parked |= loading
+        job.needed_at = trio.current_time()
+        return loading
 
     def reuse_worker(self, job: HostedJob, slot: str, wanted: Assignment) -> None:
         """Give a ring a retired or parked worker of its job for a shard, if one has some of the weights."""

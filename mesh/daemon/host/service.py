@@ -298,9 +298,11 @@ class PeerService:
         job = self._admit(request)
         if (shard := job.shards.get(request.failed_group)) is not None and shard.members:
             self.load.capacity.note_group_failure(request.failed_group, shard, request.group_failure)
+        kept = frozenset(request.keep)
         if request.may_retire:
-            self.leases.retire(job, job.reserved_bytes.keys() - request.keep)
-        await self._supervisor.end_job(job, frozenset(request.keep))
+            self.leases.retire(job, job.reserved_bytes.keys() - kept)
+            kept = kept or self.leases.park_loading(job)
+        await self._supervisor.end_job(job, kept)
 
     async def inherit(self, request: peer_pb2.InheritRequest) -> None:
         """Make the caller the owner of a job whose previous owner is lost. Raises as `Takeovers.inherit`."""
