@@ -102,9 +102,12 @@ async def test_a_load_that_a_recovery_gives_up_goes_on_while_the_job_lacks_its_c
 
 
 async def test_a_new_worker_waits_for_the_memory_of_one_that_is_ending(autojump_clock):
+    async def end_slowly(job, slot):
+        await trio.sleep(2)
+
     async with serving() as (service, pool), trio.open_nursery() as nursery:
         await service.prepare(prepare(JOB), unheard)
-        pool.release = lambda job, slot: trio.sleep(2)
+        pool.release = end_slowly
         nursery.start_soon(service.release, peer_pb2.ReleaseRequest(job=JOB, epoch=epoch(2)))
         await trio.sleep(1)
         await service.prepare(prepare(JOB, 2, device="cpu0#1"), unheard)
