@@ -320,7 +320,7 @@ class Peer:
 
     def owner_of(self, job: str) -> tuple[str, PublishedJob] | None:
         """The owner of any site's job, and its gossip entry. A lost or suspect owner's entry has no state."""
-        if self._cluster is not None and self._cluster.is_shut_out:
+        if self._is_shut_out:
             return None  # to a revoked site all others look lost
         alive = self._view.alive
         if found := owned(self._gossip.entries("jobs"), self._proves, alive).get(job):
@@ -331,8 +331,11 @@ class Peer:
 
     def is_forgotten(self, job: str, owner: str) -> bool:
         """Whether gossip has dropped a job's `owner`, as it does a minute after a goodbye, but the job may go on."""
-        is_shut_out = self._cluster is not None and self._cluster.is_shut_out
-        return self._gossip.member(owner) is None and not is_shut_out and job not in self.withdrawn()
+        return self._gossip.member(owner) is None and not self._is_shut_out and job not in self.withdrawn()
+
+    @property
+    def _is_shut_out(self) -> bool:
+        return self._cluster is not None and self._cluster.is_shut_out
 
     def has_claim(self, job: str, site: str) -> bool:
         """Whether a site publishes a job and proves its right to it, whatever other sites claim."""

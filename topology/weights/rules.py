@@ -56,7 +56,8 @@ Rules:
 8. After its owner restarts, a job takes its stored plan if that still fits, because those weights are on disk. If that
    plan had dropped a constraint or a draft model that is now back, the job is planned again. It takes the new plan
    unless the stored plan's transfer, plus 30 s, is much shorter than the new plan's. But if the stored plan's workers
-   are still loaded, they are a stopgap: the job gets its constraints back while they serve (rule 2).
+   are still loaded, they are a stopgap: the job gets its constraints back while they serve (rule 2). That is not so
+   for a job with `rebalance=false`, or for one whose draft model is back.
 
 Example: a ring on the sites a and b loses b, and c needs three hours to fetch b's layers. The worker at a stays while c
 fetches. After a minute b is back, and needs 40 s to load its layers. So the job goes back to a and b (rule 3), and c

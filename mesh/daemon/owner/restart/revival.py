@@ -116,8 +116,7 @@ class Revival:
     async def _wait_for_plan(self, runner: RingRunner, info: ModelInfo) -> Plan:
         """Return the job's stored plan if it still fits, so that no weights are transferred, or else a new plan.
 
-        A job that has dropped a constraint, or whose named draft is back, is planned again, unless its workers are
-        still loaded, or that costs a long transfer (rule 8 of `topology.weights.rules`). Waits for a possible plan.
+        Rule 8 of `topology.weights.rules` says when a job whose plan fits is planned again. Waits for a possible plan.
         """
         stored, constraints = self._stored, runner.ring.job.wanted
         is_same_model = stored.info is not None and stored.info.spec == info.spec
