@@ -528,10 +528,14 @@ async def test_an_unknown_model_may_be_started():
         assert (await http.post("/v1/chat/completions", json={**CHAT, "model": "newer"})).status_code == 404
 
 
-async def test_a_request_that_meets_the_unloading_of_its_model_loads_it_again():
+@pytest.mark.parametrize("is_admitted", [False, True])
+@pytest.mark.parametrize("stream", [False, True])
+async def test_a_request_that_meets_the_unloading_of_its_model_loads_it_again(is_admitted, stream):
     class Unloading(Jobs):
         async def generate(self, request, caller, proof):
             if request.job == "3333":
+                if is_admitted:  # by a ring at its own site, of which the owner has not heard yet
+                    yield mesh_pb2.GenerateEvent(prompt_tokens=5)
                 self.jobs = []
                 raise JobCancelled("job 3333 was cancelled")
             async for event in super().generate(request, caller, proof):
@@ -548,7 +552,8 @@ async def test_a_request_that_meets_the_unloading_of_its_model_loads_it_again():
     jobs = Unloading()
     jobs.jobs = [JobLocation("3333", ("new",), "", "ready", False, True, True, gives_way=True)]
     async with client(jobs, startable=Startable()) as http:
-        assert (await http.post("/v1/chat/completions", json={**CHAT, "model": "new"})).status_code == 200
+        response = await http.post("/v1/chat/completions", json={**CHAT, "model": "new", "stream": stream})
+    assert response.status_code == 200 and response.text.count('"role"') == 1 and WORDS[-1] in response.text
     assert [each.job for each in jobs.asked] == ["4444"]
 
 

@@ -10,9 +10,10 @@ import trio
 from mesh.daemon.owner.idle import end_when_idle
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.registry import Registry
-from mesh.errors import ModelError, RequestError
+from mesh.errors import UNLOADED, JobCancelled, ModelError, RequestError
 from mesh.protocol.job_states import JobState
 from mesh.wire.v1 import peer_pb2
+from tests.support.owner.coordinators import request
 from tests.support.owner.job_fakes import World, helpers_here, write_tokenizer
 from tests.support.owner.registries import ADA, MEMORY
 
@@ -63,7 +64,7 @@ async def test_a_job_that_may_stay_for_next_to_nothing_does_not_keep_the_loop_bu
     coordinator = SimpleNamespace(
         job=job,
         requests=Requests(),
-        cancel=lambda: job.transition(JobState.CANCELLED),
+        unload=lambda: job.transition(JobState.CANCELLED),
     )
     with trio.move_on_after(10):
         await end_when_idle(coordinator)
@@ -94,6 +95,26 @@ async def test_it_gives_way_to_any_other_job_without_counting_as_failed(tmp_path
         registry.take_back(ADA, job.id, keep_alive_s=300)
         await registry.evict(other)
         assert job.state == "cancelled"
+
+
+@pytest.mark.parametrize("way", ["eviction", "reload", "keep-alive"])
+async def test_a_job_that_is_being_unloaded_admits_no_request(tmp_path, autojump_clock, way):
+    """Its client loads the model again, but only for a request that has not begun."""
+    async with served(tmp_path) as (registry, job):
+        coordinator, events = registry.get(job.id), []
+        registry.take_back(ADA, job.id, keep_alive_s=300)
+        if way == "eviction":
+            with trio.move_on_after(0):  # it only waits for the workers' end
+                await registry.evict(peer_pb2.DisplaceRequest(job=job.id, by="x", owner="b", only_idle=True))
+        elif way == "reload":
+            coordinator.drain()
+        else:
+            job.keep_alive_s = 1e-9
+            autojump_clock.jump(0.001)
+            await end_when_idle(coordinator)
+        with pytest.raises(JobCancelled) as raised:
+            await coordinator.requests.serve(request(3), events.append)
+        assert (raised.value.reason, events) == (UNLOADED, [])
 
 
 @pytest.mark.parametrize("seconds", [-1.0, math.nan, math.inf])

@@ -436,7 +436,7 @@ class ApiHandlers:
             try:
                 async with aclosing(self._jobs.generate(request, call.caller, call.credential)) as events:
                     async for event in events:
-                        has_begun |= bool(event.prompt_tokens)
+                        has_begun |= bool(event.token_ids) or event.HasField("output")
                         yield event
                 return
             except JobCancelled as error:

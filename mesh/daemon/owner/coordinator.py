@@ -201,7 +201,7 @@ class Coordinator(Workload):
         if self.requests.is_busy:
             return False
         if not self.job.held:
-            self.cancel()
+            self.unload()
         return self.job.held
 
     # ---------------------------------------------------------------- for the peer (`Workload`)

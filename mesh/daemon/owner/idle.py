@@ -32,7 +32,7 @@ async def end_when_idle(coordinator: Workload) -> None:
     job.kept_at_s = trio.current_time()  # a successor does not know when it was used
     while not job.ended:
         if (left_s := ends_in_s(coordinator)) <= 0:
-            coordinator.cancel()
+            coordinator.unload()
             return
         was_kept = job.held or not (job.is_ready or job.is_asleep)
         with trio.move_on_after(max(POLL_S, left_s)):

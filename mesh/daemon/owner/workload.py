@@ -134,6 +134,11 @@ class Workload(ABC):
         """End the job and its workers."""
         self._scope.cancel()
 
+    def unload(self) -> None:
+        """End a job that nobody holds. Its state changes at once, so that it admits no request while its tasks stop."""
+        self._transition(JobState.CANCELLED)
+        self.cancel()
+
     def abort(self, error: MeshError) -> None:
         """Fail the job with `error`, and end its workers."""
         self._fail(error)
@@ -143,7 +148,7 @@ class Workload(ABC):
         """Fail the job for `reason` and wait until its workers are gone. The caller sets the timeout."""
         if not self.job.ended and self.job.held:
             self._fail(JobFailed(f"{reason}: submit it again when there is room"))
-        self._scope.cancel()
+        self.unload()
         await self.wait_released()
 
     async def wait_released(self) -> None:

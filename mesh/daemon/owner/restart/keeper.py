@@ -349,7 +349,7 @@ class JobKeeper:
             coordinator.cancel()
         is_unused = not (job.held or coordinator.requests.running or coordinator.requests.answered_s)
         if entry.is_revived and is_unused and entry.stored.expires_at <= self._wall():
-            coordinator.cancel()  # a restart does not prolong a keep-alive
+            coordinator.unload()  # a restart does not prolong a keep-alive
 
     def _expiry(self, coordinator: Coordinator, entry: _Entry) -> float:
         """When the stored job's keep-alive expires, in seconds since 1970; 0 if a lasting submission keeps the job.
