@@ -14,6 +14,7 @@ FORMER = NEW._replace(acquaintance=Acquaintance.THESE)
         pytest.param(NEW, id="a new owner"),
         pytest.param(NEW._replace(holder_listens=True, holder_lives=False), id="the holder has vanished"),
         pytest.param(NEW._replace(is_owner=False, is_parked=True), id="a rival asks for parked workers"),
+        pytest.param(NEW._replace(is_owner=False, owner_is_missed=True), id="the best claim is a suspect site's"),
         pytest.param(FORMER._replace(is_parked=True), id="a former owner asks for parked workers"),
         pytest.param(FORMER._replace(has_given_up=True), id="the successor has yielded"),
         pytest.param(FORMER._replace(has_given_up=True, holder_listens=True), id="its dead connection looks open"),
@@ -28,6 +29,7 @@ def test_the_caller_gets_the_workers_when(facts):
     "facts",
     [
         pytest.param(NEW._replace(holder_listens=True), id="the holder listens"),
+        pytest.param(NEW._replace(is_owner=False, owner_is_missed=True, holder_listens=True), id="a suspect listens"),
         pytest.param(NEW._replace(is_owner=False), id="a rival asks for workers that run"),
         pytest.param(NEW._replace(is_owner=False, has_claim=False, is_parked=True), id="the caller has no claim"),
         pytest.param(NEW._replace(acquaintance=Acquaintance.OTHERS, is_parked=True), id="it has other workers"),

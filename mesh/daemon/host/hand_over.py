@@ -1,7 +1,8 @@
 """When a site gives a ring's workers to a caller that begins an epoch, without having been asked by `Inherit`. Pure.
 
-The *holder* is the site that the workers obey. The caller has to own the job according to gossip. For parked workers
-any valid claim will do, because the caller could evict them anyway. The first row that applies decides:
+The *holder* is the site that the workers obey. The caller has to own the job according to gossip. Any valid claim will
+do for parked workers, because the caller could evict them anyway, and while gossip misses the owner, whose better claim
+may be all that is left of it. The first row that applies decides:
 
 | if | the caller gets the workers |
 |---|---|
@@ -33,6 +34,8 @@ class HandOverFacts(NamedTuple):
     is_owner: bool
     has_claim: bool
     is_parked: bool = False
+    #: Whether gossip suspects or has lost the site with the best claim.
+    owner_is_missed: bool = False
     #: The subscription of a machine that has vanished stays open for many seconds.
     holder_listens: bool = False
     #: Whether the holder is the caller, or gossip counts it as alive.
@@ -47,7 +50,7 @@ class HandOverFacts(NamedTuple):
 
 def hands_over(facts: HandOverFacts) -> bool:
     """Whether the caller gets the workers."""
-    is_entitled = facts.is_owner or (facts.is_parked and facts.has_claim)
+    is_entitled = facts.is_owner or (facts.has_claim and (facts.is_parked or facts.owner_is_missed))
     if not is_entitled or (facts.holder_listens and not facts.is_abandoned):
         return False
     if facts.acquaintance is Acquaintance.THESE:

@@ -214,11 +214,13 @@ class Leases:
             acquaintance = Acquaintance.NONE
         else:
             acquaintance = Acquaintance.THESE if addressed is job else Acquaintance.OTHERS
+        owner, entry = self.owner_of(job_of_ring(job.id)) or ("", None)
         return HandOverFacts(
             acquaintance,
-            is_owner=self._owner_and_entry(job)[0] == caller,
+            is_owner=owner == caller,
             has_claim=self.has_claim(job_of_ring(job.id), caller),
             is_parked=bool(job.parked),
+            owner_is_missed=entry is not None and not entry.state,
             holder_listens=bool(job.listeners),
             holder_lives=job.epoch[1] == caller or self.alive(job.epoch[1]),
             has_given_up=self._is_given_up(job),
