@@ -11,12 +11,20 @@ import trio
 from mesh.daemon.owner.deployment.deploy import shard_channels
 from mesh.daemon.owner.deployment.intermediate_plans import memory_freeing_step, partial_step
 from mesh.daemon.owner.deployment.layer_migration import migrate_layers
-from mesh.daemon.owner.deployment.migration import Migration, beside, by_device, in_place, prepare_migration
+from mesh.daemon.owner.deployment.migration import (
+    Migration,
+    beside,
+    by_device,
+    in_place,
+    prepare_migration,
+    time_left_s,
+)
 from mesh.daemon.owner.job import OwnedJob
 from mesh.version import THIS_RELEASE
 from tests.support.owner.coordinators import MEMORY, expected, request, running, tokens_of
 from tests.support.owner.plans import plan, shard
 from topology.model import DraftHeadSpec
+from topology.weights.estimate import replay_s
 
 NOW = plan((0, 3, shard("a")), (3, 6, shard("b")))
 
@@ -275,3 +283,13 @@ def test_no_intermediate_plan_keeps_a_draft_head_that_the_next_plan_drops():
     after = plan((0, 3, shard("a")), (3, 5, shard("c")), (5, 6, shard("d")))
     assert partial_step(NOW, after, ["c/cpu0"]) is not None
     assert partial_step(now, after, ["c/cpu0"]) is None
+
+
+def test_the_prompts_of_a_backlog_add_up_in_the_time_that_a_ring_needs_to_finish():
+    """A ring that took itself to be near the end would hold new requests back for the whole backlog."""
+    ring = plan((0, 6, shard("a")))
+    ring = replace(ring, predicted=replace(ring.predicted, first_token_ms=1000, token_ms=100, bottleneck_share=1.0))
+    prompt = SimpleNamespace(prompt=[0] * ring.context, tokens=[], max_tokens=20)
+    answer = SimpleNamespace(prompt=[0] * ring.context, tokens=[0] * 10, max_tokens=60)
+    assert time_left_s(ring, [prompt]) == pytest.approx(1 + 2)
+    assert time_left_s(ring, [answer, *[prompt] * 40]) == pytest.approx(replay_s(ring, 40 * ring.context) + 5)

@@ -130,7 +130,7 @@ async def finish_answers(live: LiveEpoch, migration: Migration) -> None:
                 pause_s = replay_s(following, serving.positions) * cold_layers / following.model.layers
                 if pause_s <= SHORT_PAUSE_S:
                     return
-                if max(_time_left_s(live.plan, request) for request in serving.live) < pause_s:
+                if time_left_s(live.plan, serving.live) < pause_s:
                     awaited = set(serving.live)
                     serving.hold_back(True)
                 await trio.sleep(LOOK_S)
@@ -138,10 +138,13 @@ async def finish_answers(live: LiveEpoch, migration: Migration) -> None:
         serving.hold_back(False)
 
 
-def _time_left_s(plan: Plan, request: Request) -> float:
-    """The predicted time until a request ends, if it takes all the tokens that it may."""
-    prefill_s = 0.0 if request.tokens else replay_s(plan, len(request.prompt))
-    return prefill_s + (request.max_tokens - len(request.tokens)) * plan.predicted.token_ms / 1e3
+def time_left_s(plan: Plan, requests: Collection[Request]) -> float:
+    """The predicted time until all requests of a ring have ended, if each takes all the tokens that it may.
+
+    Their answers decode side by side, but their prompts are prefilled one after the other.
+    """
+    prefill_s = replay_s(plan, sum(len(each.prompt) for each in requests if not each.tokens))
+    return prefill_s + max(each.max_tokens - len(each.tokens) for each in requests) * plan.predicted.token_ms / 1e3
 
 
 def feeds(plan: Plan, following: Plan, loaded: Collection[str], *, takes_any_shape: bool) -> dict[int, ShardChannel]:
