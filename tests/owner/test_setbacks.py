@@ -1,6 +1,7 @@
 """A request that always breaks the ring is ended, a job that keeps breaking fails, and both after a bounded time."""
 
 import json
+from itertools import pairwise
 
 import pytest
 import trio
@@ -20,7 +21,7 @@ from mesh.daemon.owner.requests.manager import START_AGAIN_S
 from mesh.daemon.owner.requests.quarantine import MAX_BREAKS, MAX_EXTERNAL_BREAKS, PROOF_TOKENS, count_break, startable
 from mesh.errors import JobFailed, RequestError, WorkerError, superseded
 from tests.support.owner.coordinators import ALL_NEEDED, expected, request, running, tokens_of
-from tests.support.owner.job_fakes import token_at
+from tests.support.owner.job_fakes import generate, token_at
 
 POISON = "w9 w8"
 
@@ -145,6 +146,25 @@ async def test_a_request_that_always_breaks_the_ring_is_ended_and_the_others_los
         assert world.coordinator.job.state == "ready"
         assert world.coordinator.job.recovery_log.losses == MAX_BREAKS + (index > 0)
         assert world.coordinator.rings.lead.serving.recoveries == {said[0]: 2}
+
+
+async def test_a_request_that_waits_in_a_quarantine_is_told_that_the_workers_get_on(tmp_path, autojump_clock):
+    """Its client would otherwise give up, although the ring is about to serve it."""
+    async with running(tmp_path) as world:
+        await world.coordinator.job.wait_ready()
+        world.poison[9, 8], world.first_token_s, world.stepping = 0, 20.0, True
+        heard_at = []
+
+        async def poison():
+            with pytest.raises(RequestError, match="the ring broke 3 times"):
+                await tokens_of(world, request(5, text=POISON))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(poison)
+            await trio.sleep(1)
+            async for event in generate(world, request(5)):
+                heard_at += [trio.current_time()] * bool(event.working or event.token_ids)
+        assert heard_at[-1] - heard_at[0] > 60 and max(b - a for a, b in pairwise(heard_at)) < 20
 
 
 async def recovered(job):

@@ -583,9 +583,9 @@ class RequestManager:
             with trio.move_on_after(HEARTBEAT_S) as scope:
                 await request.wait()
             if scope.cancelled_caught:
-                started = request.started_with is not None and not request.breaks
-                # Weights that travel for a recovery count too: a large model's take longer than a client's timeout.
-                working = (started and self.worked_s > began) or self.ring.progress.steps != steps
+                # Work on other requests counts, since this one may wait for its turn in a quarantine. So do weights
+                # that travel for a recovery: a large model's take longer than a client's timeout.
+                working = self.worked_s > began or self.ring.progress.steps != steps
                 emit(mesh_pb2.GenerateEvent(working=working, waiting_for=self.ring.waiting))
 
     @property
