@@ -137,7 +137,7 @@ class RunHistory:
         watched.keepers.setdefault(job.owner, sites[job.owner].starts)
         has_queue = any(now_s - client.waits_since_s > _QUEUE_S for client in self.clients_of(watched))
         # The suspects of a poison prompt wait for the ring that has broken, so that they break no other.
-        has_suspects = self.broken_s > watched.steady_s and any(r.is_placed and not r.is_ready for r in job.rings)
+        has_suspects = self.broken_s > watched.steady_s and not all(r.is_ready or r.is_stuck for r in job.rings)
         if job.is_ready and not (has_queue or has_suspects) and not self.faults_since(now_s - CALM_S):
             watched.steady_s, watched.survival, watched.promised_positions = now_s, job.survival, job.recent_positions
             watched.keepers = {**{site: sites[site].starts for site in job.successors.sites}, job.owner: None}
