@@ -17,7 +17,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
-VERSION = "0.6.0"
+VERSION = "0.7.0"
 #: The newest protocol of this release, and the oldest that it still speaks: at most that of the release before.
 PROTOCOL: Final = 5
 OLDEST_PROTOCOL: Final = 3

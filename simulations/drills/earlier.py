@@ -20,7 +20,7 @@ from mesh.processes.libraries import has_pytorch, needs_pytorch
 from simulations.processes import MESH, POLL_S, DrillError, Fleet, SiteSpec
 
 #: The commit of the release before this one.
-PREVIOUS_RELEASE: Final = "628a1d87"
+PREVIOUS_RELEASE: Final = "954f4ff7"
 #: Seconds for one command of the earlier release, and for its first peer to start.
 COMMAND_S: Final = 90.0
 

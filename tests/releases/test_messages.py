@@ -12,7 +12,8 @@ from tests.support.releases.messages import samples
 GROWN = {
     "668d916b": {"succession 0", "pipe 5"},
     "e5b12e31": {"succession 0", "pipe 5"},
-    PREVIOUS_RELEASE: {"succession 0"},
+    "628a1d87": {"succession 0"},
+    PREVIOUS_RELEASE: set(),
 }
 PINNED = {release: json.loads((Path(__file__).parent / release / "messages.json").read_text()) for release in GROWN}
 SAMPLES = samples()

@@ -245,6 +245,13 @@ def test_a_served_job_keeps_its_replicas(old):
     assert within(read(old, f"fra/served/{job.id}.json"), json.loads(job.encode()))
 
 
+@releases_with("goal")
+def test_a_served_job_keeps_its_survival_goal(old):
+    (job,) = JobFolder(old.root / "nyc" / "served").load().served
+    assert {key: json.loads(json.dumps(getattr(job, key))) for key in old.goal} == old.goal
+    assert job.plan == Plan.from_dict(read(old, f"nyc/served/{job.id}.json")["plan"])
+
+
 @releases_with("listing")
 def test_the_outline_of_a_model_of_the_hub_opens(old):
     outline = Outline.load(old.ams / "models" / "hub" / "toy")

@@ -179,6 +179,23 @@ def replicated(root):
     return {"replicated": held}
 
 
+def goal(root):
+    """The record that nyc has of a job that must survive the loss of a site."""
+    if first_module("topology.survival.provision") is None:
+        return {}
+    topology = first_module("topology")
+    snapshot = topology.Snapshot.from_dict(json.loads((root / "snapshot.json").read_text()))
+    constraints = {"survive": "site", "max_pause_s": 60.0, "context": 128}
+    plan = topology.partition(snapshot, topology.ModelSpec(**MODEL | {"layers": 2}), constraints)
+    info = first_module("mesh.daemon.jobs.model").ModelInfo(plan.model, Path(), frozenset({2}), content="00ff")
+    held = {"id": "00ff00ff00ff", "model": "toy", "strategy": "auto", "constraints": constraints, "owner": "nyc"}
+    held |= {"submitter": "ada", "submissions": {"ada": 1}, "counter": 2, "successors": ("fra",)}
+    record = first_module("mesh.daemon.owner.restart.stored").StoredJob(**held, plan=plan, info=info)
+    (root / "nyc" / "served").mkdir()
+    (root / "nyc" / "served" / f"{record.id}.json").write_bytes(record.encode())
+    return {"goal": held}
+
+
 def outline(root):
     """What a site keeps of a model of the hub that has no files to fetch."""
     if (outlines := first_module("mesh.models.remote.outline")) is None:
@@ -288,7 +305,7 @@ def recording(root):
 
 
 WRITERS = (
-    *(cluster, peer, weights, training, plans, served, replicated),
+    *(cluster, peer, weights, training, plans, served, replicated, goal),
     *(outline, settings, prefixes, marks, power, recording),
 )
 
