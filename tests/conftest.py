@@ -7,6 +7,7 @@ import signal
 import sys
 import tempfile
 import time
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -73,6 +74,10 @@ def pytest_configure(config):
     cache = tempfile.TemporaryDirectory(prefix="isthmus-hub-")
     config.add_cleanup(cache.cleanup)
     os.environ["HF_HUB_CACHE"] = cache.name
+    # Sites remember their settings, so those of the developer and of other workers' tests would be recalled.
+    data = tempfile.TemporaryDirectory(prefix="isthmus-data-", ignore_cleanup_errors=True)
+    config.add_cleanup(data.cleanup)
+    os.environ["XDG_DATA_HOME"] = data.name
     if not hasattr(config, "workerinput"):  # xdist's workers send their reports to this process
         config.pluginmanager.register(FailurePrinter(config))
         if budget := config.getoption("budget"):
@@ -93,6 +98,18 @@ def default_signals():
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGTERM):
         if signal.getsignal(number) == signal.SIG_IGN:
             signal.signal(number, signal.default_int_handler if number == signal.SIGINT else lambda *_: None)
+
+
+@pytest.fixture(scope="session")
+def sites_folder():
+    return Path(os.environ["XDG_DATA_HOME"], "isthmus")
+
+
+@pytest.fixture(autouse=True)
+def no_remembered_sites(sites_folder):
+    """A command that names no site does not take one that an earlier test has started."""
+    for path in (*sites_folder.glob("*/options.json"), *sites_folder.glob(".elsewhere/*")):
+        path.unlink(missing_ok=True)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -1,5 +1,7 @@
 """A peer's configuration. In order of precedence: command line, `MESH_*` variables, a TOML file, defaults.
 
+`mesh.config.remembered` adds what earlier starts were given.
+
 Every value is validated before anything starts. An error says in one line which key is wrong, where its value came
 from, and what to write instead. Lists in a variable are separated by spaces or `;` (a device spec contains commas).
 """
@@ -101,7 +103,7 @@ def _machine_name() -> str:
     Other machines may share a home folder, and only their host names tell them apart.
     """
     if platform.system() == "Darwin":
-        saved = platformdirs.user_data_path("isthmus", appauthor=False) / ".hostname"
+        saved = sites_folder() / ".hostname"
         with suppress(OSError):
             if not saved.exists():
                 saved.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -110,8 +112,13 @@ def _machine_name() -> str:
     return platform.node()
 
 
+def sites_folder() -> Path:
+    """The folder that has each site's default data directory."""
+    return platformdirs.user_data_path("isthmus", appauthor=False)
+
+
 def _default_data_dir(values: dict[str, Any]) -> Path:
-    return platformdirs.user_data_path("isthmus", appauthor=False) / str(values.get("site", "site"))
+    return sites_folder() / str(values.get("site", "site"))
 
 
 class PeerConfig(BaseSettings):
@@ -352,6 +359,7 @@ class PeerConfig(BaseSettings):
 KEYS = tuple(PeerConfig.model_fields)
 #: The newest `version` that a configuration file may declare.
 FILE_FORMAT = 1
+_PLACES = frozenset(key for key, field in PeerConfig.model_fields.items() if field.annotation in (Path, Path | None))
 
 
 class _Environment(EnvSettingsSource):
@@ -371,12 +379,18 @@ def load(
     toml_path: Path | None = None,
     *,
     has_identity: Callable[[Path], bool] = lambda data_dir: False,
+    remembered: Mapping[str, Any] | None = None,
+    folder: Path | None = None,
+    is_complete: bool = True,
 ) -> PeerConfig:
     """Merge the configuration sources and validate the result.
 
     In `cli`, None and empty lists mean "not given". `env` defaults to os.environ. Without `toml_path`, MESH_CONFIG may
     name the file. `has_identity` returns whether a data directory contains a site's identity. Raises ConfigError, and
     IdentityRequired if the peer would listen beyond loopback without an identity.
+
+    `remembered` values override the file, whose relative paths start at `folder` if that is given. Unless the sources
+    are complete, keys are not checked against each other.
     """
     env = os.environ if env is None else env
     origin = "--config"
@@ -385,9 +399,11 @@ def load(
     origins: dict[str, str] = {}
     values: dict[str, Any] = {}
     if toml_path is not None:
-        for key, value in _read_toml(toml_path, origin).items():
-            values[key], origins[key] = patterns_in_file(value) if key == "withhold" else value, f"in {toml_path}"
-    for key, value in _Environment(env)().items():
+        for key, value in read_file(toml_path, origin).items():
+            values[key], origins[key] = _from_file(key, value, folder), f"in {toml_path}"
+    for key, value in (remembered or {}).items():
+        values[key], origins[key] = value, f"as remembered (an empty {PREFIX}{key.upper()} forgets it)"
+    for key, value in read_variables(env).items():
         values[key], origins[key] = value, f"from {PREFIX}{key.upper()}"
     for key, value in (cli or {}).items():
         if key not in KEYS:
@@ -400,6 +416,8 @@ def load(
         raise ConfigError(_explained(error, values, origins)) from None
     if values.get("data_dir") == "":
         _warn_of_empty_folder(origins["data_dir"], config.data_dir)
+    if not is_complete:
+        return config
     if (config.http_certificate is None) != (config.http_key is None):
         raise ConfigError("http_certificate and http_key: give both files, or neither")
     if unknown := config.resource_files.keys() - config.resources.keys():
@@ -425,10 +443,15 @@ def load(
     return config
 
 
-def keys_in_file(env: Mapping[str, str], toml_path: Path | None) -> frozenset[str]:
-    """The keys that the configuration file sets, if there is one. The arguments are `load`'s. Raises ConfigError."""
-    path = toml_path or env.get("MESH_CONFIG")
-    return frozenset(_read_toml(Path(path), "--config" if toml_path else "MESH_CONFIG") if path else ())
+def read_variables(env: Mapping[str, str]) -> dict[str, Any]:
+    """The settings that `MESH_*` variables give, by key and not yet validated."""
+    return _Environment(env)()
+
+
+def _from_file(key: str, value: object, folder: Path | None) -> object:
+    if key in _PLACES and folder and isinstance(value, str) and not value.startswith(("~", "$")):
+        return str(folder / value) if value.strip() or key == "data_dir" else value
+    return patterns_in_file(value) if key == "withhold" else value
 
 
 def _renamed(config: PeerConfig, origins: Mapping[str, str], has_identity: Callable[[Path], bool]) -> str:
@@ -451,7 +474,8 @@ def _renamed(config: PeerConfig, origins: Mapping[str, str], has_identity: Calla
     )
 
 
-def _read_toml(path: Path, origin: str) -> dict[str, Any]:
+def read_file(path: Path, origin: str) -> dict[str, Any]:
+    """The settings in a TOML file, not yet validated. `origin` says who named the file. Raises ConfigError."""
     try:
         document = tomllib.loads(decode(path.expanduser().read_bytes()))
     except OSError as error:

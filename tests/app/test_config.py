@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from mesh.common.address import join_address, split_address
 from mesh.common.environment import KNOWN, PREFIX, unknown_variables
 from mesh.config import KEYS, default_site, is_loopback, load
-from mesh.config.remembered import recalled
+from mesh.config.remembered import recall
 from mesh.errors import ConfigError, IdentityRequired
 
 
@@ -233,4 +233,4 @@ def test_a_mac_keeps_its_site_in_another_network(
     monkeypatch.setattr("platform.node", lambda: "Air.local")
     assert load({}, {}).site == "air"
     monkeypatch.setattr("platform.node", lambda: "dhcp-17.example")
-    assert load({}, {}).data_dir.name == site and recalled({}, {}, None) == {}
+    assert load({}, {}).data_dir.name == site and recall({}, {}).recalled == {}

@@ -1,86 +1,173 @@
 """What a site is given once, and what it makes of that at its next start."""
 
 import errno
+import json
 import os
 import textwrap
+from pathlib import Path
 
 import pytest
 
+from mesh.cli import main
 from mesh.cli.frame import secret
 from mesh.cli.members import cluster, tokens
-from mesh.cli.site.up import up
-from mesh.config import load
-from mesh.config.remembered import FILE, recalled, remember
+from mesh.config import default_site, load
+from mesh.config.remembered import FILE, recall, remember
 from mesh.daemon.host import places
 from mesh.errors import ConfigError, MachineNotReady
 from mesh.identity.authority.authority import Authority
 from mesh.identity.packing import to_text
 
 OPTIONS = {"site": "home", "listen": "0.0.0.0:7700", "advertise": "home.test:7700", "join": ["hub.test:7700"]}
+PRIVATE = 'withhold = ["gated*"]\nprefix_cache = "off"\nmodels = "models"\ntrust_texts = ["hub"]\n'
 
 
 @pytest.fixture(name="enrol")
 def _enrol(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
 
-    def enrol(site, *, in_file=()):
+    def enrol(site):
         (folder := load({"site": site}, {}).data_dir).mkdir(parents=True)
         Authority.create_cluster(folder, "lab", site, 1.8e9)
-        remember(folder, {**OPTIONS, "site": site, "tasks": "on"}, {}, in_file)
+        remember(folder, {**OPTIONS, "site": site}, {})
         return folder
 
     return enrol
 
 
-def test_the_only_enrolled_site_starts_as_before_but_runs_no_tasks_unasked(enrol):
-    enrol("home")
-    assert recalled({}, {}, None) == OPTIONS
-    assert recalled({"site": "other"}, {}, None) == {}
-    enrol("second")
-    assert recalled({}, {}, None) == {}
-
-
-def test_every_other_source_comes_first(enrol):
-    enrol("home")
-    assert recalled({"join": ["127.0.0.1:2"]}, {"MESH_LISTEN": "127.0.0.1:1"}, None) == {"site": "home"}
-
-
-def test_a_command_with_listen_recalls_only_where_its_site_joined(enrol):
-    remember(enrol("home"), {**OPTIONS, "http": "0.0.0.0:7780"}, {})
-    assert recalled({"listen": "127.0.0.1:1"}, {}, None) == {}
-    assert recalled({"listen": "127.0.0.1:1", "site": "home"}, {}, None) == {"join": OPTIONS["join"]}
-
-
-@pytest.mark.parametrize(
-    "env", [{"MESH_LISTEN": "127.0.0.1:1"}, {"MESH_JOIN": "127.0.0.1:2"}, {"MESH_CONFIG": os.devnull}]
-)
-def test_a_start_says_what_it_recalls_and_erases_nothing_that_it_overrides(enrol, monkeypatch, capsys, env):
-    enrol("home")
-    monkeypatch.setattr("mesh.app.main.run", lambda config, on_ready, tell: on_ready())
-    monkeypatch.setattr("mesh.cli.interrupt.INTERRUPT.hand_over", lambda: None)
-    for name, value in env.items():
-        monkeypatch.setenv(name, value)
-    up(site="home")
-    assert "as before: --" in capsys.readouterr().err
-    assert recalled({}, {}, None) == OPTIONS
-
-
-def test_a_file_of_settings_starts_the_enrolled_site_and_erases_nothing(enrol, monkeypatch, tmp_path):
-    remember(enrol("home"), saved := {**OPTIONS, "region": "eu"}, {})
+@pytest.fixture(name="up")
+def _up(enrol, monkeypatch):
+    """`up(*flags, **variables)` is `mesh up` with a peer that is ready at once. It returns the configuration."""
     started = []
-    monkeypatch.setattr("mesh.app.main.run", lambda config, on_ready, tell: (started.append(config), on_ready()))
+
+    def run(config, on_ready, tell):
+        config.data_dir.mkdir(parents=True, exist_ok=True)
+        started.append(config)
+        on_ready()
+
+    monkeypatch.setattr("mesh.app.main.run", run)
     monkeypatch.setattr("mesh.cli.interrupt.INTERRUPT.hand_over", lambda: None)
-    (file := tmp_path / "peer.toml").write_text('region = "us"')
-    for flags in ({}, {"site": "home"}, OPTIONS):  # the last is what `-d` passes on
-        up(config=file, **flags)
-        assert recalled({}, {}, None) == saved
-    assert {(each.site, each.listen, each.region) for each in started} == {("home", OPTIONS["listen"], "us")}
+
+    def up(*flags, **variables):
+        with monkeypatch.context() as patch:
+            for name, value in variables.items():
+                patch.setenv(name, value)
+            assert main(["up", *flags]) == 0
+        return started[-1]
+
+    return up
 
 
-@pytest.mark.parametrize("line", ['site = "other"', 'site = "home"', 'data_dir = "{}"', 'listen = "127.0.0.1:1"'])
-def test_a_file_that_describes_a_site_means_what_it_says(enrol, tmp_path, line):
-    (file := tmp_path / "peer.toml").write_text(line.format(enrol("home")))
-    assert {*recalled({}, {}, file), *recalled({}, {"MESH_CONFIG": str(file)}, None)} <= {"join"}
+def test_without_a_name_the_only_member_starts(enrol, up):
+    enrol("home")
+    up("--site", "trial")
+    assert recall({}, {}).recalled == OPTIONS
+    assert recall({"site": "other"}, {}).recalled == {}
+    enrol("second")
+    assert up().site == default_site()
+
+
+@pytest.mark.parametrize("is_member", [True, False])
+@pytest.mark.parametrize("line", ["", 'site = "home"', 'data_dir = "state"', 'listen = "127.0.0.1:1"'])
+@pytest.mark.parametrize("variable", [True, False])
+def test_a_restart_in_another_folder_changes_no_setting(enrol, up, tmp_path, is_member, line, variable):
+    if is_member and "state" in line:
+        Authority.create_cluster(tmp_path / "state", "lab", default_site(), 1.8e9)
+    elif is_member:
+        enrol("home")
+    Path("peer.toml").write_text(PRIVATE + line)
+    variables = {"MESH_PROXY": "http://kim:hunter2@proxy.test:3128", "MESH_LLAMA_LIBRARY": "lib.so"}
+    variables |= {"MESH_CONFIG": "peer.toml"} if variable else {}
+    first = up("--resources", "fpga=1", *(() if variable else ("--config", "peer.toml")), **variables)
+    assert first.withhold == ("gated*",) and first.models == tmp_path / "models"
+    os.chdir("/")
+    assert up() == up() == first
+    assert up("--region", "eu") == up() == first.model_copy(update={"region": "eu"})
+
+
+def test_a_site_is_found_in_its_own_data_directory(up, tmp_path):
+    Authority.create_cluster(tmp_path / "state", "lab", "kim", 1.8e9)
+    first = up("--site", "kim", "--data-dir", "state", "--region", "eu")
+    os.chdir("/")
+    assert up() == up("--site", "kim") == up("--data-dir", str(tmp_path / "state")) == first
+    (tmp_path / "state").rename(tmp_path / "moved")
+    assert (
+        up("--data-dir", str(tmp_path / "moved")) == up() == first.model_copy(update={"data_dir": tmp_path / "moved"})
+    )
+
+
+def test_a_command_with_a_relative_path_runs_where_it_was_given(up, tmp_path):
+    up(MESH_SLEEP_COMMAND="./sleep.sh")
+    os.chdir("/")
+    up()
+    assert Path.cwd() == tmp_path
+
+
+def test_the_newest_word_counts(up):
+    Path("peer.toml").write_text('region = "us"')
+    assert up("--config", "peer.toml", "--region", "eu").region == up().region == "eu"
+    Path("peer.toml").write_text('region = "asia"')
+    assert up().region == "asia"
+    assert up(MESH_REGION="eu").region == up().region == "eu"
+    assert up("--config", "peer.toml").region == up().region == "asia"
+
+
+def test_an_empty_value_forgets_a_setting(up):
+    Path("peer.toml").write_text(PRIVATE)
+    plain = up()
+    up("--config", "peer.toml", "--region", "eu", "--device", "none", MESH_MDNS="false")
+    assert up("--config", "", "--region", "", "--device", "", MESH_MDNS="") == up() == plain
+
+
+def test_another_address_to_listen_on_drops_only_the_advertised_one(enrol, up):
+    enrol("home")
+    assert up("--listen", OPTIONS["listen"], "--region", "eu").advertise == OPTIONS["advertise"]
+    moved = up("--listen", "127.0.0.1:1")
+    assert (moved.site, moved.region, moved.advertise) == ("home", "eu", None) and up() == moved
+
+
+@pytest.mark.parametrize("content", [None, "withhold = [", "withheld = []"])
+def test_no_peer_starts_without_its_file_until_told_to(up, capsys, content):
+    (file := Path("peer.toml")).write_text(PRIVATE)
+    up("--config", "peer.toml")
+    file.unlink() if content is None else file.write_text(content)
+    for command in (["up"], ["up", "-d"], ["config", "check"]):
+        assert main(command) == ConfigError.exit_code
+        assert '`mesh up --config ""` goes on' in capsys.readouterr().err
+    assert up("--config", "").withhold == ()
+
+
+def test_only_a_file_lets_others_run_code_after_a_restart_and_the_start_says_so(up, capsys):
+    up("--tasks", "on", "--task-data", "data", MESH_TRAINING="on")
+    again = up()
+    assert (again.tasks, again.task_data, again.training) == ("off", None, "off")
+    Path("peer.toml").write_text('tasks = "trusted"\ntraining = "on"')
+    up("--config", "peer.toml")
+    assert "run code" not in capsys.readouterr().err
+    assert up().tasks == "trusted"
+    assert 'run code on this machine, with tasks = "trusted" and training = "on"' in capsys.readouterr().err
+
+
+def test_a_remembered_login_is_neither_printed_nor_readable_by_others(up, capsys):
+    up("--region", "eu", MESH_PROXY="http://kim:hunter2@proxy.test:3128")
+    assert (up().data_dir / FILE).stat().st_mode & 0o077 == 0
+    assert capsys.readouterr().err == "as before: --region=eu MESH_PROXY\n"
+
+
+def test_a_machine_that_joins_under_another_name_keeps_its_settings(up):
+    Path("peer.toml").write_text(PRIVATE)
+    up("--config", "peer.toml", "--listen", "127.0.0.1:1")
+    joining = recall({"site": "kim"}, {}, enrols=True).config()
+    assert (joining.data_dir.name, joining.withhold, joining.listen) == ("kim", ("gated*",), "127.0.0.1:7700")
+
+
+def test_the_file_of_a_waker_of_an_earlier_release_is_recalled(enrol, up, tmp_path):
+    Path("peer.toml").write_text('budget_per_day = 5\nregion = "us"')
+    stored = {"version": 1, **OPTIONS, "region": "eu", "config": str(tmp_path / "peer.toml")}
+    (enrol("home") / FILE).write_text(json.dumps(stored))
+    config = up()
+    assert (config.site, config.budget_per_day, config.region) == ("home", 5, "us")
 
 
 def test_commands_on_the_files_of_the_authority_recall_the_site(enrol, monkeypatch):
@@ -88,17 +175,11 @@ def test_commands_on_the_files_of_the_authority_recall_the_site(enrol, monkeypat
     assert enrol("home") == cluster._data_dir(None, None) == tokens._own_authority()
 
 
-def test_a_site_with_a_file_remembers_only_where_it_joined(enrol):
-    enrol("home", in_file={"site"})
-    assert recalled({}, {}, None) == {}
-    assert recalled({"site": "home"}, {}, None) == {"join": OPTIONS["join"]}
-
-
-@pytest.mark.parametrize("content", ["", "[]", '{"version": 2}'])
+@pytest.mark.parametrize("content", ["", "[]", '{"version": 2}', '{"version": 1, "config": 5}'])
 def test_options_that_cannot_be_read_are_not_taken_for_none(enrol, content):
     (enrol("home") / FILE).write_text(content)
     with pytest.raises(ConfigError, match=FILE):
-        recalled({}, {}, None)
+        recall({}, {})
 
 
 @pytest.mark.parametrize("form", ['"{}"', "`{}`", "```\n{}\n```", "\u201c{}\u201d", "Hi Kim,\n{}\n-- \nAda"])
@@ -132,18 +213,3 @@ def test_a_network_that_is_not_up_yet_is_no_wrong_configuration(monkeypatch):
     with pytest.raises(MachineNotReady) as raised:
         places.reachable("0.0.0.0")
     assert raised.value.exit_code == os.EX_TEMPFAIL
-
-
-def test_a_waker_recalls_its_file_or_says_that_it_lacks_it(enrol, monkeypatch, tmp_path, capsys):
-    enrol("home")
-    started = []
-    monkeypatch.setattr("mesh.app.main.run", lambda config, on_ready, tell: (started.append(config), on_ready()))
-    monkeypatch.setattr("mesh.cli.interrupt.INTERRUPT.hand_over", lambda: None)
-    (file := tmp_path / "peer.toml").write_text("budget_per_day = 5")
-    up(config=file)
-    up()
-    assert "--config=" in capsys.readouterr().err
-    file.write_text('budget_per_day = 5\ntasks = "on"')
-    up()
-    assert "lacks the settings of sleep and wake" in capsys.readouterr().err
-    assert [config.budget_per_day for config in started] == [5, 5, None]

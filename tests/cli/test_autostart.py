@@ -19,7 +19,7 @@ from mesh.cli.site import background, service_managers
 from mesh.cli.site.doctor import local_network
 from mesh.cli.site.units import ServiceSpec, launchd_job, systemd_unit
 from mesh.common import host_system
-from mesh.config.remembered import remember
+from mesh.config.remembered import recall, remember
 from mesh.identity.authority.authority import Authority
 from mesh.rpc.running import running
 from simulations.processes import free_ports
@@ -79,7 +79,8 @@ def test_a_system_unit_may_listen_on_443_and_keeps_the_remembered_options(tmp_pa
     assert main(["autostart", "--system", "--listen", "127.0.0.1:443"]) == 0
     text = (tmp_path / "system/isthmus-hub.service").read_text()
     assert "\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n" in text and "\nUser=" in text
-    assert " up --site=hub --device=none --listen=127.0.0.1:443\n" in text
+    assert " up --site=hub --listen=127.0.0.1:443\n" in text
+    assert recall({"site": "hub", "listen": "127.0.0.1:443"}, os.environ).config().device == ("none",)
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from mesh.app.datadir import DataDir
 from mesh.cli import main
 from mesh.common import logs
 from mesh.common.stored_formats import FORMAT_FILE
-from mesh.config.remembered import recalled
+from mesh.config.remembered import recall
 from mesh.daemon.host.weights.published import PublishedModels
 from mesh.daemon.owner.restart.store import JobFolder
 from mesh.daemon.sharing.lender import Lender
@@ -261,7 +261,7 @@ def test_the_outline_of_a_model_of_the_hub_opens(old):
 
 @releases_with("options")
 def test_a_site_keeps_its_options_terms_of_lending_and_usage(old):
-    assert recalled({"data_dir": str(old.ams)}, {}, None) == old.options
+    assert recall({"data_dir": str(old.ams)}, {}).recalled == old.options
     terms = Lender(old.ams, Mock(), Mock(), Mock()).terms
     assert {key: getattr(terms, key) for key in old.terms} == old.terms
     report = UsageKeeper("ams", old.ams, Mock(), Mock(), lambda: NOW).report(Mock(role="administer"), 1)

@@ -35,20 +35,19 @@ def create(
     """
     import time
 
-    from mesh.config import load
+    from mesh.config.remembered import locate
     from mesh.identity.authority.authority import Authority
 
-    given = {"site": site, "data_dir": data_dir}
-    config = load({key: value for key, value in given.items() if value is not None}, _without_listeners())
-    config.data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-    identity = Authority.create_cluster(config.data_dir, name, config.site, time.time())
+    site, where = locate({"site": site, "data_dir": data_dir}, os.environ, enrols=True)
+    where.mkdir(mode=0o700, parents=True, exist_ok=True)
+    identity = Authority.create_cluster(where, name, site, time.time())
     if json:
-        print_json({"cluster": identity.cluster, "site": identity.site, "data_dir": str(config.data_dir)})
+        print_json({"cluster": identity.cluster, "site": identity.site, "data_dir": str(where)})
         return
     print(f"cluster {identity.cluster}")
     print(
-        f"its authority and site {identity.site} are in {config.data_dir}; keep a backup: "
-        f"mesh cluster backup FILE --data-dir {config.data_dir}"
+        f"its authority and site {identity.site} are in {where}; keep a backup: "
+        f"mesh cluster backup FILE --data-dir {where}"
     )
 
 
@@ -204,13 +203,9 @@ def log_by_hand(authority: Authority, act: str, what: dict[str, str]) -> None:
 
 def _data_dir(site: str | None, data_dir: str | None) -> Path:
     """Resolve the data directory from `--site`, `--data-dir`, the environment and the remembered site."""
-    from mesh.config import load
-    from mesh.config.remembered import recalled
+    from mesh.config.remembered import locate
 
-    if site is None and data_dir is None:
-        site = recalled({}, _without_listeners(), None).get("site")
-    given = {"site": site, "data_dir": data_dir}
-    return load({key: value for key, value in given.items() if value is not None}, _without_listeners()).data_dir
+    return locate({"site": site, "data_dir": data_dir}, os.environ)[1]
 
 
 def _authority_dir(site: str | None, data_dir: str | None) -> Path:
@@ -226,8 +221,3 @@ def _authority_dir(site: str | None, data_dir: str | None) -> Path:
     folders = [Path(each.data_dir) for each in peers if each is not None and site in (None, each.site)]
     folders = list(filter(has_authority, folders))
     return folders[0] if len(folders) == 1 else where
-
-
-def _without_listeners() -> dict[str, str]:
-    """The environment without MESH_LISTEN and MESH_HTTP, because these commands open no ports."""
-    return {key: value for key, value in os.environ.items() if key.upper() not in ("MESH_LISTEN", "MESH_HTTP")}

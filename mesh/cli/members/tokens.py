@@ -124,13 +124,12 @@ def _stored(data_dir: Path) -> list[dict[str, Any]]:
 
 def _own_authority() -> Path | None:
     """The data directory that `mesh up` would use, if it holds the authority and no other peer was named."""
-    from mesh.config import load
-    from mesh.config.remembered import recalled
+    from mesh.config.remembered import locate
     from mesh.identity.folders import has_authority
 
     if os.environ.get("MESH_PEER"):
         return None
-    data_dir = load(recalled({}, os.environ, None), has_identity=lambda _: True).data_dir
+    _, data_dir = locate({}, os.environ)
     return data_dir if has_authority(data_dir) else None
 
 

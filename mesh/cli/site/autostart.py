@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
@@ -33,6 +32,8 @@ _INHERITED: Final = re.compile(
 _SECRET: Final = re.compile(
     r"\w+_(TOKEN|INVITE|PASSPHRASE|PASSWORD|SECRET|API_KEY)=|\w+_(PROXY|ENDPOINT\w*)=.*@", re.IGNORECASE
 )
+#: Settings that may hold a login or a key. The site has them in a file that only this account can read.
+_REMEMBERED_SECRET: Final = re.compile(r"MESH_(PROXY|WAKE|ENGINE_OPTIONS|\w+_COMMAND)", re.IGNORECASE)
 #: The variables of the clouds' commands, and those among them that are known to hold no secret.
 _OF_CLOUD: Final = re.compile(r"(AWS|CLOUDSDK|GOOGLE|GCLOUD|AZURE|SKYPILOT|SKY|HCLOUD|OCI)_\w+|KUBECONFIG")
 _CLOUD_SETTING: Final = re.compile(
@@ -64,15 +65,15 @@ def autostart(
     import pwd
 
     from mesh.cli.site.background import LOG_FILE, stop, wait_ready
-    from mesh.cli.site.config import loaded
     from mesh.cli.site.down import chosen_peer, own_peers
     from mesh.cli.site.service_managers import service_manager
+    from mesh.config.remembered import locate
 
     peers = own_peers()
     if os.environ.get("SUDO_USER") and not os.geteuid() and not peers:
         raise ConfigError("no peer of root runs here: run this without sudo, which --system asks for by itself")
     if off:
-        _remove(site or (chosen_peer(peers, "", None).site if peers else loaded({}, None).site))
+        _remove(site or (chosen_peer(peers, "", None).site if peers else locate({}, os.environ)[0]))
         return
     peer = chosen_peer(peers, site, None) if peers else None
     service, data_dir = _service(peer, site, listen)
@@ -120,35 +121,27 @@ def _remove(site: str) -> None:
 
 def _service(peer: RunningPeer | None, site: str, listen: str | None) -> tuple[ServiceSpec, Path]:
     """The service that runs as `peer` does, or else as `mesh up` would, and its data directory. Raises ConfigError."""
-    from mesh.cli.site.background import as_flags
     from mesh.cli.site.config import loaded
     from mesh.cli.site.units import ServiceSpec
-    from mesh.config.remembered import recalled
 
     given = {"site": peer.site, "data_dir": peer.data_dir} if peer else {"site": site} if site else {}
     arguments, variables, folder = _started_with(peer) if peer else ([], dict(os.environ), str(Path.cwd()))
-    config = loaded(given, None)
+    config = loaded(given, None, {} if peer else variables)  # a site remembers what its peer runs with
+    if peer:
+        variables = {name: value for name, value in variables.items() if not _REMEMBERED_SECRET.fullmatch(name)}
     arguments = [f"--site={config.site}", *_without(arguments, "--invite", "--site")]
-    named = [part for word in arguments for part in word.split("=", 1)]
-    file = folder / Path(named[named.index("--config") + 1]).expanduser() if "--config" in named else None
     if listen is not None:
         listen = loaded({"site": config.site, "data_dir": config.data_dir, "listen": listen}, None).listen
-        # With --listen, `mesh up` recalls nothing by itself.
-        former = [] if "--listen" in named else as_flags(recalled(given, variables, file))
-        arguments += [flag for flag in former if flag.partition("=")[0] not in named]
         arguments = [*_without(arguments, "--listen"), f"--listen={listen}"]
     port = split_address(listen or (peer or config).listen)[1]
     command = python_module("mesh.cli", "up", *arguments)
-    sleep_command = config.sleep_command
-    with suppress(MeshError):  # the peer's file may be valid only with its flags, or in its folder
-        sleep_command = loaded(given, file, variables).sleep_command
     service = ServiceSpec(
         config.site,
         command,
         environment=_inherited(variables),
         folder=folder,
         has_low_ports=0 < port < 1024,
-        sleep_command=sleep_command,
+        sleep_command=config.sleep_command,
     )
     return service, config.data_dir
 
@@ -186,7 +179,7 @@ def _inherited(variables: Mapping[str, str]) -> dict[str, str]:
         if "MESH_PROXY" in secrets:  # the service would reach nobody
             raise ConfigError(
                 "other accounts could read MESH_PROXY's login in a service: "
-                "set `proxy` in the file that `mesh up --config` reads"
+                "start the peer with it first, or set `proxy` in the file that `mesh up --config` reads"
             )
         note(f"the service does not get {', '.join(secrets)}, which other accounts could read there")
     return {name: value for name, value in wanted.items() if name not in secrets}

@@ -13,14 +13,24 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, TYPE_CHECKING, Final
 
 from mesh.cli.frame import note
+from mesh.common.environment import PREFIX
 from mesh.common.peer_lock import lock_holder
 from mesh.errors import BY_CODE, ConfigError, DataDirInUse, DeadlineExceeded, MachineNotReady, MeshError
 from mesh.processes.interpreter import python_module
 from mesh.rpc.running import POLL_S, START_S, RunningPeer, running
 
+if TYPE_CHECKING:
+    from mesh.config import PeerConfig
+    from mesh.config.remembered import Start
+
+#: The settings that `mesh up` has a flag for, and that it remembers.
+_FLAGS: Final = (
+    *("site", "listen", "advertise", "join", "worker_ports", "http", "data_dir"),
+    *("region", "location", "device", "price_per_hour", "resources"),
+)
 #: The log of a peer in the background, in its data directory.
 LOG_FILE: Final = "peer.log"
 #: A log of this size becomes `peer.log.1` at the next start.
@@ -38,15 +48,13 @@ def ensure_peer(peer: str | None) -> str | None:
 
     if peer is not None or os.environ.get("MESH_PEER") or look(resolve(None)).answer is not Responder.REFUSED:
         return peer
-    from mesh.cli.site.config import loaded
-    from mesh.config.remembered import recalled, recalled_file
+    from mesh.config.remembered import recall
 
-    data_dir = loaded({}, None).data_dir
+    sources = recall({}, os.environ)
+    config = sources.config()
+    data_dir = config.data_dir
     note("no peer runs on this machine: starting one in the background")
-    file, omission = recalled_file({}, os.environ)
-    note_recalled(recalled({}, os.environ, file) | ({"config": file} if file else {}))
-    if omission:
-        note(omission)
+    note_recalled(sources, config)
     try:
         greeting = start((), data_dir, meanwhile=partial(importlib.import_module, "mesh.client.blocking"))
     except DataDirInUse:
@@ -68,10 +76,16 @@ def as_flags(options: Mapping[str, object]) -> list[str]:
     ]
 
 
-def note_recalled(options: Mapping[str, object]) -> None:
-    """Tell the user which remembered options a peer starts with, if any."""
-    if options:
-        note(f"as before: {' '.join(as_flags(options))}")
+def note_recalled(sources: Start, config: PeerConfig) -> None:
+    """Tell the user which remembered settings a peer starts with, and whether they let others run code."""
+    flags = {key: sources.recalled.get(key) for key in _FLAGS}
+    words = as_flags(flags | {"config": sources.file if sources.is_file_recalled else None})
+    words += [PREFIX + key.upper() for key in sources.recalled if key not in _FLAGS]  # a value may be a secret
+    if words:
+        note(f"as before: {' '.join(words)}")
+    if allowed := sources.code_allowed_by_file(config):
+        settings = " and ".join(f'{key} = "{mode}"' for key, mode in allowed.items())
+        note(f"{sources.file} lets others run code on this machine, with {settings}")
 
 
 def how_to_stop(data_dir: Path) -> str:

@@ -42,13 +42,9 @@ def check(
 
 def loaded(given: Mapping[str, Any], file: Path | None, variables: Mapping[str, str] = os.environ) -> PeerConfig:
     """The configuration that `mesh up` would use with these options. Raises ConfigError and IdentityRequired."""
-    from mesh.config import load
-    from mesh.config.remembered import recalled, recalled_file
-    from mesh.identity.folders import has_identity
+    from mesh.config.remembered import recall
 
-    options = {key: str(value) for key, value in given.items() if value is not None}
-    file = file or recalled_file(options, variables)[0]
-    return load(recalled(options, variables, file) | options, dict(variables), file, has_identity=has_identity)
+    return recall({key: str(value) for key, value in given.items() if value is not None}, variables, file).config()
 
 
 def _shown(value: Any) -> str:

@@ -53,11 +53,11 @@ def deploy(
     Example: mesh deploy systemd > isthmus.service
     """
     from mesh.config import load
-    from mesh.config.remembered import recalled
+    from mesh.config.remembered import locate
     from mesh.protocol.options import nearest
 
     if not site and kind == "systemd":  # the unit is for this machine
-        site = recalled({}, {}, None).get("site", "")
+        site, _ = locate({}, {})
     name = load({"site": site} if site else {}, {}).site
     pod = re.sub(r"[^a-z0-9]+", "-", f"isthmus-{name}".lower()).strip("-")
     wanted = {"memory": _quantity("memory", memory)} | ({"nvidia.com/gpu": str(gpus)} if gpus else {})

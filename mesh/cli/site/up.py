@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -71,7 +71,7 @@ def up(
         typer.Option(metavar="NAME=N", help="What tasks can ask for and hold, such as fpga=1; repeatable."),
     ] = None,
     config: Annotated[
-        Path | None, typer.Option(metavar="FILE.toml", help="The same options as keys; MESH_* variables override it.")
+        str | None, typer.Option(metavar="FILE.toml", help="The same options as keys; MESH_* variables override it.")
     ] = None,
     detach: Annotated[
         bool, typer.Option("--detach", "-d", help="Run it in the background, and return when it is ready.")
@@ -80,8 +80,8 @@ def up(
 ) -> None:
     """Run this site's peer.
 
-    `mesh down`, SIGTERM or Ctrl-C stops it gracefully. It prints `ready` as soon as it serves. A site of a
-    cluster remembers its name, addresses and devices for the next start.
+    `mesh down`, SIGTERM or Ctrl-C stops it gracefully. It prints `ready` as soon as it serves. A site remembers its
+    options, MESH_* variables and file, except --tasks and --task-data. An empty value forgets one: --config "".
 
     Example: mesh up --site ams --device cpu,threads=4
     """
@@ -127,43 +127,36 @@ def join(
 
     Example: mesh join invitation
     """
-    from mesh.config import load
+    from mesh.config.remembered import recall
     from mesh.identity.invitation import Invitation
 
     text = secret("mesh join", invitation, "MESH_INVITE") or ""
     given = {"site": site or Invitation.parse(text).site, "listen": listen, "device": device}
-    if not listen and "listen" not in load(has_identity=lambda folder: True).model_fields_set:
-        given["listen"] = f"0.0.0.0:{split_address(DEFAULT_ADDRESS)[1]}"
-    _start({key: value for key, value in given.items() if value}, None, text, must_enrol=True, detach=True)
+    options = {key: value for key, value in given.items() if value}
+    if "listen" not in recall(options, os.environ, enrols=True).config(lambda folder: True).model_fields_set:
+        options["listen"] = f"0.0.0.0:{split_address(DEFAULT_ADDRESS)[1]}"
+    _start(options, None, text, must_enrol=True, detach=True)
     note("`mesh autostart` starts it at boot, and `mesh lend --help` shows how to keep the machine for your own work")
 
 
 def _start(
-    options: dict[str, Any], config: Path | None, invitation: str | None, *, must_enrol: bool, detach: bool
+    options: dict[str, Any], config: str | None, invitation: str | None, *, must_enrol: bool, detach: bool
 ) -> None:
     """Enrol the site if it has an `invitation`, and run its peer. Raises MeshError."""
     from mesh.cli.site.background import as_flags, how_to_stop, note_recalled, start
-    from mesh.config import keys_in_file, load
-    from mesh.config.remembered import recalled, recalled_file, remember
+    from mesh.config.remembered import recall, with_full_paths
     from mesh.daemon.trust.announce import announced
     from mesh.identity.folders import has_identity
     from mesh.rpc.running import STARTING
 
     # MESH_INVITE may still be set when an enrolled site restarts.
     if invitation is not None and not must_enrol:
-        is_enrolled = has_identity(load(options, None, config, has_identity=lambda folder: True).data_dir)
-        invitation = None if is_enrolled else invitation
+        data_dir = recall(options, os.environ, config, enrols=True).config(lambda folder: True).data_dir
+        invitation = None if has_identity(data_dir) else invitation
     will_have = invitation is not None
-    former_file, omission = (None, "") if will_have or config else recalled_file(options, os.environ)
-    config = config or former_file
-    former = {} if will_have else recalled(options, os.environ, config)
-    options = former | options
-    loaded = load(options, dict(os.environ), config, has_identity=lambda folder: will_have or has_identity(folder))
-    note_recalled(former | ({"config": former_file} if former_file else {}))
-    if omission:
-        note(omission)
-    keep = partial(remember, loaded.data_dir, env=os.environ, in_file=keys_in_file(os.environ, config), file=config)
-    options["site"] = loaded.site
+    sources = recall(options, os.environ, config, enrols=will_have)
+    loaded = sources.config(lambda folder: will_have or has_identity(folder))
+    note_recalled(sources, loaded)
     if invitation is not None or detach:
         import trio
 
@@ -179,9 +172,10 @@ def _start(
         _, addresses = enrol(loaded.data_dir, loaded.site, invitation, mdns_host=mdns_host, proxy=loaded.proxy)
         loaded = loaded.model_copy(update={"join": (*loaded.join, *addresses)})
         options["join"] = loaded.join
-        keep(options)  # the invitation is used up, even if this start fails
+        sources = replace(sources, flags={**sources.flags, "join": loaded.join})
+        sources.keep(loaded)  # the invitation is used up, even if this start fails
     if detach:
-        flags = as_flags({**options, "config": config})
+        flags = as_flags({**with_full_paths(options, loaded), "config": config and sources.file})
         print(*start(flags, loaded.data_dir), how_to_stop(loaded.data_dir), "ready", sep="\n")
         return
     # Before the daemon's imports, so that a command right after `mesh up &` waits for it.
@@ -189,5 +183,6 @@ def _start(
         with frozen_imports():
             from mesh.app.main import run
 
+        sources.restore_folder(loaded)
         INTERRUPT.hand_over()  # the daemon handles Ctrl-C itself and leaves gracefully
-        run(loaded, on_ready=partial(keep, options), tell=note)
+        run(loaded, on_ready=partial(sources.keep, loaded), tell=note)
