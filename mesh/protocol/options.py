@@ -26,8 +26,10 @@ MESSAGE_KEYS = ("name", "tool_calls", "tool_call_id", "reasoning_content")
 
 #: The longest name of a user, and the highest priority (as of jobs).
 MAX_USER_CHARACTERS, MAX_PRIORITY = 512, 100
-#: The `max_tokens` of a request that gives none.
+#: The `max_tokens` that sets no limit: the model or the job's context ends the answer.
 NO_MAX_TOKENS = 2**32 - 1
+#: How far a text is continued by default. Unlike a chat's answer, a continuation seldom ends by itself.
+TEXT_TOKENS = 128
 #: Values of `draft`.
 DRAFTS = ("auto", "off")
 #: Values of `think` beside True and False.
@@ -40,7 +42,7 @@ class Options(SamplingOptions, total=False):
     """The options of `Job.generate` and `Job.stream`, including those of sampling. Absent keys take the default.
 
     Attributes:
-        max_tokens: How many tokens at most (default 128).
+        max_tokens: How many tokens at most (default None: no limit for a chat, and 128 for a text or token ids).
         stop: A text or several; generation ends before the first that appears (default none).
         ignore_eos: Go on after the model's end-of-text token (default False).
         user: Which of your own users it is for. Each gets a fair share and a prefix cache of its own (default you).
@@ -55,7 +57,7 @@ class Options(SamplingOptions, total=False):
             needs).
     """
 
-    max_tokens: int
+    max_tokens: int | None
     stop: str | Sequence[str]
     ignore_eos: bool
     user: str
@@ -82,7 +84,8 @@ def generate_request(job: str, prompt: Prompt, options: Mapping[str, Any]) -> pb
     if (modelfile := options.get("modelfile")) is not None:
         if not isinstance(modelfile, Modelfile):
             raise RequestError(f"modelfile must be None or a job's `modelfile`, not {modelfile!r:.80}")
-        options = {**modelfile.options(), **options}
+        given = {key: value for key, value in options.items() if key != "max_tokens" or value is not None}
+        options = {**modelfile.options(), **given}
     ignore_eos, timings = _flag(options, "ignore_eos"), _flag(options, "timings")
     user = options.get("user", "")
     if not isinstance(user, str) or len(user) > MAX_USER_CHARACTERS:
@@ -99,10 +102,9 @@ def generate_request(job: str, prompt: Prompt, options: Mapping[str, Any]) -> pb
     num_ctx = options.get("num_ctx", 0)
     if isinstance(num_ctx, bool) or not isinstance(num_ctx, int) or num_ctx < 0:
         raise RequestError(f"num_ctx must be a whole number of tokens, not {num_ctx!r:.80}", field="num_ctx")
-    max_tokens, sampling = _max_tokens(options.get("max_tokens", 128)), _sampling(options)
+    max_tokens, sampling = _max_tokens(options.get("max_tokens")), _sampling(options)
     request = pb.GenerateRequest(
         job=job,
-        max_tokens=max_tokens,
         stop=_stops(options.get("stop", ())),
         ignore_eos=ignore_eos,
         user=user,
@@ -114,6 +116,7 @@ def generate_request(job: str, prompt: Prompt, options: Mapping[str, Any]) -> pb
     )
     try:
         _set_prompt(request, prompt, modelfile)
+        request.max_tokens = max_tokens or (NO_MAX_TOKENS if request.HasField("chat") else TEXT_TOKENS)
         request.sampling = replace(sampling, images=int(bool(image_files(request)))).pack()
         check_size(request, "the prompt")
     except RequestError as error:
@@ -170,7 +173,9 @@ def _flag(options: Mapping[str, Any], name: str) -> bool:
     return value
 
 
-def _max_tokens(value: object) -> int:
+def _max_tokens(value: object) -> int | None:
+    if value is None:
+        return None
     if isinstance(value, bool) or not isinstance(value, (int, float)) or value != value // 1:
         raise RequestError(f"max_tokens must be a whole number, not {value!r}", field="max_tokens")
     if not 1 <= value < 2**32:

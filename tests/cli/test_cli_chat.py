@@ -17,6 +17,7 @@ from mesh.cli.models.chat_output import ReplyPrinter
 from mesh.client.blocking import Mesh
 from mesh.errors import ModelError
 from mesh.names.quantised import with_suggestion
+from mesh.protocol.options import NO_MAX_TOKENS
 
 MESH = [sys.executable, "-m", "mesh.cli"]
 ANSWER = "The sea is wide and old."
@@ -134,10 +135,19 @@ def test_commands_never_reach_the_model_and_paths_do(spawn, peer):
     assert err.count("forget the conversation") == 2 and "unknown command '/load x'" in err
 
 
-def test_an_answer_that_is_cut_off_says_so(peer, capsys):
-    assert main(["run", "org/model", "Hello"]) == 0
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("run", "org/model"),
+        ("generate", "--chat", "--model", "org/model"),
+        ("generate", "--json", "--model", "org/model"),
+    ],
+)
+def test_an_answer_that_is_cut_off_says_so(peer, capsys, command):
+    assert main([*command, "Hello"]) == 0
     assert "cut off" not in capsys.readouterr().err
-    assert main(["run", "org/model", "Hello", "--max-tokens", "2"]) == 0
+    assert peer.generated[0].max_tokens == (128 if "--json" in command else NO_MAX_TOKENS)
+    assert main([*command, "Hello", "--max-tokens", "2"]) == 0
     assert "cut off after 2 tokens" in capsys.readouterr().err
 
 

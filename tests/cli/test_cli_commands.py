@@ -130,7 +130,7 @@ def test_a_job_that_was_there_already_is_named_and_another_is_had_for_the_asking
 def test_generate_streams_text_to_stdout(run, peer):
     run("submit", "org/model")
     code, out, err = run("generate", "job-1", "The", "--max-tokens", "3", "--stop", "x", "--stop", "y")
-    assert (code, out, err) == (0, "The sea is\n", "")
+    assert (code, out, err) == (0, "The sea is\n", "the answer was cut off after 3 tokens; --max-tokens allows more\n")
     assert list(peer.generated[0].stop) == ["x", "y"]
     document = json.loads(run("generate", "job-1", "The", "--json", "--temperature", "1", "--seed", "5")[1])
     assert document["job"] == "job-1" and document["text"] == "The sea is wide and old." and document["seed"] == 5

@@ -45,4 +45,4 @@ def test_a_summary_follows_the_text(peer, capsys):
     main(["submit", "org/model"])
     code, out, err = on_terminal("generate", "job-1", "The", "--temperature", "1", "--seed", "7")
     assert (code, out) == (0, b"The sea is wide and old.\n")
-    assert err.strip() == b"7 tokens, 50.0 tokens/s, ended by length, seed 7"
+    assert err.strip() == b"7 tokens, 50.0 tokens/s, ended by stop, seed 7"

@@ -79,7 +79,7 @@ def test_a_stream_yields_chunks_and_then_the_whole(client):
         assert next(stream) == mesh.Chunk("The", [0])
         assert stream.generation.finish_reason == ""
         assert "".join(chunk.text for chunk in stream) == " sea is wide and old."
-        assert stream.generation.text == "The sea is wide and old." and stream.generation.finish_reason == "length"
+        assert stream.generation.text == "The sea is wide and old." and stream.generation.finish_reason == "stop"
 
 
 def test_a_stream_whose_peer_is_lost_goes_on_at_another_one(peer, client):

@@ -6,7 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mesh.errors import RequestError
-from mesh.protocol.options import generate_request
+from mesh.protocol.modelfile import Modelfile
+from mesh.protocol.options import NO_MAX_TOKENS, generate_request
 from mesh.sampling import SamplingParams
 
 
@@ -57,7 +58,7 @@ def test_one_stop_text_or_several():
         ("x", {"zzz": 3}, "known are max_tokens"),
         ("x", {"max_tokens": 0}, "max_tokens must lie between 1"),
         ("x", {"max_tokens": 1.5}, "whole number"),
-        ("x", {"max_tokens": None}, "whole number"),
+        ("x", {"max_tokens": "all"}, "whole number"),
         ("x", {"temperature": -1}, "temperature must lie"),
         ("x", {"temperature": float("nan")}, "temperature must be a number"),
         ("x", {"temperature": "hot"}, "temperature must be a number"),
@@ -96,3 +97,21 @@ def test_anything_at_all_is_a_request_or_a_request_error(prompt, options):
         generate_request("j", prompt, options).SerializeToString()
     except RequestError as error:
         assert "\n" not in str(error)
+
+
+@pytest.mark.parametrize(
+    ("prompt", "options", "longest"),
+    [
+        ([{"role": "user", "content": "Hi"}], {}, NO_MAX_TOKENS),
+        ([{"role": "user", "content": "Hi"}], {"max_tokens": 9}, 9),
+        (
+            [{"role": "user", "content": "Hi"}],
+            {"max_tokens": None, "modelfile": Modelfile(parameters={"num_predict": 7})},
+            7,
+        ),
+        ("Hi", {"max_tokens": None}, 128),
+        ([1, 2], {}, 128),
+    ],
+)
+def test_a_chat_has_no_limit_of_tokens_unless_one_is_given(prompt, options, longest):
+    assert generate_request("job", prompt, options).max_tokens == longest

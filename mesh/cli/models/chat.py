@@ -15,7 +15,7 @@ import typer
 from mesh.cli.frame import Debug, Peer, note, printable
 from mesh.cli.interrupt import INTERRUPT
 from mesh.cli.models.chat_hold import ChatHold
-from mesh.cli.models.jobs import Timeout, full_context, note_resolved, prompt_from
+from mesh.cli.models.jobs import Timeout, note_cut, note_resolved, prompt_from
 from mesh.cli.models.modelfile import modelfile_options
 from mesh.cli.models.on_request import hold_named
 from mesh.cli.models.plan import ConstraintsOption, Model, Strategy
@@ -40,7 +40,9 @@ Message = Annotated[
     str | None, typer.Argument(metavar="MESSAGE", help="Answer this and end; - is stdin [default: a conversation].")
 ]
 System = Annotated[str, typer.Option(metavar="TEXT", help="What the model is told first, such as who it is.")]
-MaxTokens = Annotated[int, typer.Option(metavar="N", min=1, help="The longest answer, in tokens.")]
+MaxTokens = Annotated[
+    int | None, typer.Option(metavar="N", min=1, help="The longest answer, in tokens [default: no limit].")
+]
 Temperature = Annotated[float, typer.Option(help="0 is greedy: always the likeliest token.")]
 
 
@@ -71,7 +73,7 @@ def run(
     message: Message = None,
     *,
     system: System = "",
-    max_tokens: MaxTokens = 1024,
+    max_tokens: MaxTokens = None,
     temperature: Temperature = 0.0,
     think: Think = None,
     timings: Timings = False,
@@ -177,7 +179,7 @@ def chat(
     message: Message = None,
     *,
     system: System = "",
-    max_tokens: MaxTokens = 1024,
+    max_tokens: MaxTokens = None,
     temperature: Temperature = 0.0,
     think: Think = None,
     timings: Timings = False,
@@ -418,9 +420,7 @@ def _stream(job: Job, prompt: Prompt, options: dict[str, Any]) -> str:
         for chunk in reporting_pauses(job, stream):
             printer.add(chunk.text, stream.reasoning_end)
         printer.finish()
-    full_context(stream.generation)
-    if len(stream.generation.token_ids) >= options["max_tokens"] and stream.generation.finish_reason == "length":
-        note(f"the answer was cut off after {options['max_tokens']} tokens; --max-tokens allows more")
+    note_cut(stream.generation)
     if options["timings"]:
         show_timings(stream.generation)
     return printer.answer

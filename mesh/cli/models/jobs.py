@@ -123,7 +123,9 @@ def generate(
     constraint: ConstraintsOption = None,
     timeout_s: Timeout = None,
     chat: Annotated[bool, typer.Option("--chat", help="The prompt is a user's message to a chat model.")] = False,
-    max_tokens: Annotated[int, typer.Option(help="Generate at most so many tokens.")] = 128,
+    max_tokens: Annotated[
+        int | None, typer.Option(help="Generate at most so many tokens [default: 128, and no limit with --chat].")
+    ] = None,
     temperature: Annotated[float, typer.Option(help="0 is greedy.")] = 0.0,
     top_p: Annotated[float, typer.Option(help="1 is off.")] = 1.0,
     top_k: Annotated[int, typer.Option(help="0 is off.")] = 0,
@@ -293,10 +295,12 @@ def note_resolved(typed: str, job: Job) -> None:
         note(f"{typed} is a site's own model of that name, not the catalog's {entry.model}: see `mesh list`")
 
 
-def full_context(generation: Generation) -> None:
-    """Print a note if generation stopped because the job's context was full."""
+def note_cut(generation: Generation) -> None:
+    """Print a note if a limit, and not the model, has ended the answer."""
     if full := generation.full_context:
         note(f"ended because the job's context of {full} tokens is full; submit it with a larger context for more")
+    elif generation.finish_reason == "length":
+        note(f"the answer was cut off after {len(generation.token_ids)} tokens; --max-tokens allows more")
 
 
 def _with_progress(mesh: Mesh, job: JobStatus) -> JobStatus:
@@ -317,13 +321,14 @@ def _generate(job: Job, prompt: Prompt, options: Options, *, json: bool) -> None
     with job.stream(prompt, **options) as stream:
         if json:
             print_json({"job": job.id, **stream.result().to_dict()})
+            note_cut(stream.generation)
             return
         clean = printable if sys.stdout.isatty() else str
         for chunk in reporting_pauses(job, stream):
             sys.stdout.write(clean(chunk.text))
             sys.stdout.flush()
         print(flush=True)
-        full_context(stream.generation)
+        note_cut(stream.generation)
         if not stream.generation.text and isinstance(prompt, str):
             note("the model has nothing to add; to have a chat model answer, give --chat")
         if options["timings"]:

@@ -222,7 +222,8 @@ class FakePeer(mesh_pb2_grpc.MeshServicer):
             if index == 3 and model == "cut/after3":
                 return
             yield pb.GenerateEvent(text=word, token_ids=[index])
-        yield pb.GenerateEvent(finish_reason="length", timings_json='{"decode_tokens_per_s": 50.0}')
+        reason = "stop" if request.max_tokens > len(WORDS) else "length"
+        yield pb.GenerateEvent(finish_reason=reason, timings_json='{"decode_tokens_per_s": 50.0}')
 
     def _note_drop(self, context: grpc.ServicerContext) -> None:
         if not context.add_callback(self.cancelled.set):  # it was dropped already
