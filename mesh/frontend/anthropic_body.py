@@ -17,6 +17,7 @@ from mesh.frontend.forms import (
     content_of,
     image_part,
     joined,
+    overlaid,
     unknown_content,
     unsupported,
 )
@@ -57,13 +58,16 @@ class _ToolSchema(Form):
     type: str | None = None
     description: str | None = None
     input_schema: dict[str, Any] | None = None
+    input_examples: list[dict[str, Any]] | None = None
     strict: bool | None = None
 
     def as_function(self) -> dict[str, Any]:
         """The tool in OpenAI's chat format. Anthropic's built-in tools have a type and no schema."""
         if self.type not in (None, "custom"):
             return {"type": self.type}
-        given = {"description": self.description, "parameters": self.input_schema, "strict": self.strict or None}
+        examples = (f"Example: {json.dumps(each, ensure_ascii=False)}" for each in self.input_examples or ())
+        description = joined([self.description or "", *examples]) or self.description
+        given = {"description": description, "parameters": self.input_schema, "strict": self.strict or None}
         function = {"name": self.name, **{key: value for key, value in given.items() if value is not None}}
         return {"type": "function", "function": function}
 
@@ -110,9 +114,7 @@ class MessagesBody(TranslatedBody):
         for index, turn in enumerate(self.messages):
             messages += _messages(f"messages.{index}.content", turn)
         choice, config = self.tool_choice or _ToolChoice(), self.output_config or _OutputConfig()
-        return {
-            **extra,
-            "n": 1,
+        own = {
             "model": self.model,
             "stream": self.stream,
             "max_tokens": self.max_tokens,
@@ -127,6 +129,7 @@ class MessagesBody(TranslatedBody):
             "reasoning_effort": config.effort or self._effort(),
             "user": _without_conversation((self.metadata or {}).get("user_id")),
         }
+        return overlaid(extra, own)
 
     def _effort(self) -> str | None:
         if self.thinking is None or self.thinking.budget_tokens is None:

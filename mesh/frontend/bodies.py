@@ -10,7 +10,7 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from hashlib import blake2b
-from typing import Any, TypedDict
+from typing import Any, Literal, TypedDict
 
 from pydantic import BaseModel, Field, ValidationError
 
@@ -18,8 +18,9 @@ from mesh.errors import RequestError
 from mesh.frontend import body_options, grammars
 from mesh.frontend.anthropic_body import MessagesBody
 from mesh.frontend.body_options import TextFields
+from mesh.frontend.body_tools import Tool, callable_tools, custom_types
 from mesh.frontend.calls import ParsedBody
-from mesh.frontend.forms import Form, TranslatedBody, content_of, unknown_content, unsupported
+from mesh.frontend.forms import Form, TranslatedBody, content_of, joined, unknown_content, unsupported
 from mesh.frontend.ollama_body import (
     OLLAMA_SAMPLING,
     OllamaChatBody,
@@ -33,7 +34,7 @@ from mesh.frontend.responses_body import ResponsesBody
 from mesh.models.text.schemas import argument_types
 from mesh.protocol.content import from_url
 from mesh.protocol.modelfile import Modelfile, context_of, penalty_window
-from mesh.protocol.options import SEED_BITS, generate_request
+from mesh.protocol.options import NO_MAX_TOKENS, SEED_BITS, generate_request
 from mesh.sampling import GRAMMARS, MODEL_DEFAULTS
 from mesh.wire.limits import MAX_REQUEST_BYTES, check_fields
 from mesh.wire.v1 import mesh_pb2
@@ -42,6 +43,15 @@ from mesh.wire.v1 import mesh_pb2
 MAX_CHOICES = 128
 #: OpenAI's default of `max_tokens` for text prompts.
 _COMPLETION_TOKENS = 16
+#: No chat template knows `verbosity`, so the model is told in words. Codex sends it for some models' names.
+_VERBOSITY = {"low": "Keep your answers brief.", "high": "Give thorough and detailed answers."}
+#: Other servers' keys of a message that would change the answer, and what to do instead.
+_UNSUPPORTED_IN_MESSAGE = {
+    "function_call": "use `tool_calls`",
+    "audio": "leave it out",
+    "images": "give each image as a part of `content`",
+    **dict.fromkeys(("prefix", "partial"), "use `continue_final_message`"),
+}
 
 
 class BodyRefusal(TypedDict):
@@ -82,10 +92,6 @@ class _Part(Form):
         return {"type": "image", "image": from_url(where, url if isinstance(url, str) else "")}
 
 
-class _Function(Form):
-    name: str = Field(min_length=1)
-
-
 class _Called(Form):
     name: str = Field(min_length=1)
     arguments: str | dict[str, Any] | None = None
@@ -108,15 +114,12 @@ class _Message(Form):
     reasoning: str | None = None
 
 
-class _Tool(Form):
-    type: str
-    function: _Function | None = None
-
-
 class _Chat(_Body):
     messages: list[_Message] = Field(min_length=1)
-    tools: list[_Tool] | None = None
+    tools: list[Tool] | None = None
     tool_choice: Any = None
+    system: str | None = None
+    verbosity: Literal["low", "medium", "high"] | None = None
 
     def prompts(self) -> Sequence[Any]:
         """Return a list with the chat's single prompt, which consists of all its messages."""
@@ -198,6 +201,7 @@ def read(kind: str, body: bytes, response_id: str = "", modelfile: Modelfile | N
         parsed = _generation(translated, len(body), response_id, modelfile, ollama)
         if isinstance(given, ResponsesBody):
             parsed["namespaced"] = given.namespaced()
+            parsed["tool_types"] |= given.search_types()
         elif isinstance(given, OllamaChatBody | OllamaGenerateBody):
             parsed["keep_alive_s"] = duration_s(given.keep_alive)
             parsed["context"] = context_of((given.options or {}).get("num_ctx"))
@@ -274,15 +278,15 @@ def _generation(
         text.suffix = body.suffix
         text.go_template = "" if modelfile is None else modelfile.template
     constraint = grammars.constraint(extra)
-    given = ({} if modelfile is None else modelfile.options()) | body_options.sampling(extra)
+    given = ({} if modelfile is None else modelfile.options()) | body_options.sampling(extra, response_id)
     text.model_defaults.extend(name for name in MODEL_DEFAULTS if name not in given)
-    longest = _COMPLETION_TOKENS if isinstance(body, _Completion) and not ollama else body_options.UNBOUNDED
+    longest = _COMPLETION_TOKENS if isinstance(body, _Completion) and not ollama else NO_MAX_TOKENS
     options = {**(OLLAMA_SAMPLING if ollama else {"temperature": 1.0}), "max_tokens": longest, **given, **constraint}
     if prompt_only := type(options["max_tokens"]) is int and options["max_tokens"] == 0:
         options["max_tokens"] = 1
     options["modelfile"] = modelfile
     common = mesh_pb2.GenerateRequest(context=context_of(extra.pop("num_ctx", 0)))
-    if ollama:
+    if ollama or extra.get("repeat_last_n") is not None:
         last_n = extra.pop("repeat_last_n", None)
         last_n = modelfile.parameters.get("repeat_last_n") if modelfile and last_n is None else last_n
         common.penalty_window = penalty_window(last_n)
@@ -292,8 +296,9 @@ def _generation(
         if text.continue_final_message and (body.messages[-1].role != "assistant" or body.messages[-1].tool_calls):
             field = "continue_final_message"
             raise RequestError(f"{field}: the last message must be words of the assistant", field=field)
-        ignored |= {f"tools.{tool.type}" for tool in body.tools or () if tool.type != "function"}
-        tools, required = _tools(body)
+        tools, required = callable_tools(body.tools or (), body.tool_choice)
+        ignored |= {f"tools.{tool.type}" for tool in body.tools or () if tool.type not in ("function", "custom")}
+        prompts = [_instructed(prompts[0], body, modelfile)]
         options = _with_calls(options, tools, required, text)
         common.chat.tools_json = json.dumps(tools) if tools else ""
         common.chat.drops_turns = ollama is not None and ollama.truncate is not False
@@ -307,6 +312,7 @@ def _generation(
         "requests": requests,
         "choices_per_prompt": answers,
         "tools": {tool["function"]["name"]: argument_types(tool["function"].get("parameters") or {}) for tool in tools},
+        "tool_types": custom_types(body.tools or ()) if isinstance(body, _Chat) else {},
         "stream": bool(body.stream),
         "usage": bool(body.stream_options and body.stream_options.include_usage),
         "echo": echo,
@@ -314,42 +320,6 @@ def _generation(
         "with_stop": bool(fields.include_stop_str_in_output),
         "ignored": sorted(ignored),
     }
-
-
-def _tools(body: _Chat) -> tuple[list[dict[str, Any]], str | None]:
-    """Return the callable functions in the form that chat templates expect, and the name of the required one.
-
-    That name is "" if any function must be called, and None if no call is required. Tools of other types are left out,
-    as nothing here can run them. Raises RequestError.
-    """
-    tools, choice = [], body.tool_choice
-    for index, tool in enumerate(body.tools or ()):
-        if tool.type == "function":
-            if tool.function is None:
-                raise RequestError(f"tools.{index}.function: Field required", field=f"tools.{index}.function")
-            function = {key: value for key, value in tool.function.model_dump().items() if value is not None}
-            if not isinstance(function.get("parameters", {}), dict):
-                raise RequestError(f"tools: the parameters of {tool.function.name} are no JSON schema", field="tools")
-            tools.append({"type": "function", "function": function})
-    if isinstance(choice, dict) and choice.get("type") == "allowed_tools":
-        allowed = choice.get("allowed_tools", choice)
-        if isinstance(allowed, dict) and isinstance(allowed.get("tools"), list):
-            wanted = list(map(_named, allowed["tools"]))
-            tools, choice = [tool for tool in tools if _named(tool) in wanted], allowed.get("mode")
-    if choice in (None, "auto", "none"):
-        return [] if choice == "none" else tools, None
-    if choice in ("required", "any") and tools:  # "any" is Mistral's word, which some clients send to every server
-        return tools, ""
-    if not (name := _named(choice)) or name not in map(_named, tools):
-        raise RequestError('tool_choice must be "none", "auto", "required" or one of the tools', field="tool_choice")
-    return tools, name
-
-
-def _named(tool: object) -> str:
-    """The function name in a tool or a `tool_choice`, nested or flat; empty if it has none."""
-    function = tool.get("function", tool) if isinstance(tool, dict) else None
-    name = function.get("name") if isinstance(function, dict) else None
-    return name if isinstance(name, str) else ""
 
 
 def _with_calls(
@@ -397,6 +367,9 @@ def _serialised(request: mesh_pb2.GenerateRequest) -> bytes:
 
 def _for_template(where: str, message: _Message) -> dict[str, Any]:
     """A message in the form that chat templates expect. Raises RequestError for unsupported content."""
+    for name, instead in _UNSUPPORTED_IN_MESSAGE.items():
+        if (message.model_extra or {}).get(name):
+            raise unsupported(f"{where}.{name}", instead)
     content: str | Sequence[Any] | None = message.content
     calls = [_called(f"{where}.tool_calls.{index}", call) for index, call in enumerate(message.tool_calls or ())]
     if isinstance(content, list):
@@ -410,6 +383,18 @@ def _for_template(where: str, message: _Message) -> dict[str, Any]:
     more = {"name": message.name, "tool_call_id": message.tool_call_id, "tool_calls": calls or None}
     more["reasoning_content"] = message.reasoning_content or message.reasoning
     return {"role": role, "content": content, **{key: value for key, value in more.items() if value is not None}}
+
+
+def _instructed(messages: list[dict[str, Any]], body: _Chat, modelfile: Modelfile | None) -> list[dict[str, Any]]:
+    """Add what the fields `system` and `verbosity` say to the system message of the chat, or else of its Modelfile."""
+    own = messages[:1] if messages[0]["role"] == "system" else []
+    # Some clients repeat their system message in the field.
+    system = "" if own and own[0]["content"] == body.system else body.system or ""
+    if not (added := joined([system, _VERBOSITY.get(body.verbosity or "", "")])):
+        return messages
+    if modelfile and not own and not system:
+        added = joined([modelfile.system, added])
+    return [*own, {"role": "system", "content": added}, *messages[len(own) :]]
 
 
 def _called(where: str, call: _Call) -> dict[str, Any]:

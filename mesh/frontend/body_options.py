@@ -19,28 +19,43 @@ from mesh.models.text.chat_prompt import EFFORTS, SWITCHES
 from mesh.protocol.options import KEYS, NO_MAX_TOKENS
 from mesh.wire.v1 import mesh_pb2
 
-#: No limit: the job's context ends the answer.
-UNBOUNDED = NO_MAX_TOKENS
 #: Options that are not supported, with the values that change nothing (besides null, zero and empty ones).
 _UNSUPPORTED: Mapping[str, tuple[object, ...]] = {
+    # OpenAI, Anthropic and Mistral
     **dict.fromkeys(("functions", "previous_response_id", "conversation", "background", "suffix", "audio"), ()),
-    **dict.fromkeys(("prompt_logprobs", "min_tokens", "use_beam_search", "bad_words", "allowed_token_ids"), ()),
-    **dict.fromkeys(("chat_template", "truncate_prompt_tokens", "prompt_embeds", "logits_processors"), ()),
-    **dict.fromkeys(("mirostat", "dry_multiplier", "xtc_probability", "dynatemp_range", "top_a", "echo"), ()),
-    **dict.fromkeys(("no_repeat_ngram_size", "web_search_options"), ()),
-    **dict.fromkeys(("length_penalty", "typical_p", "tfs_z"), (1,)),
-    **dict.fromkeys(("top_n_sigma", "thinking_token_budget", "reasoning_budget"), (-1,)),
+    **dict.fromkeys(("echo", "web_search_options", "moderation", "prefill", "compaction", "thread"), ()),
+    "safe_prompt": (),
     "function_call": ("none", "auto"),
     "modalities": (["text"],),
+    # vLLM and SGLang
+    **dict.fromkeys(("prompt_logprobs", "min_tokens", "use_beam_search", "bad_words", "allowed_token_ids"), ()),
+    **dict.fromkeys(("chat_template", "truncate_prompt_tokens", "prompt_embeds", "logits_processors"), ()),
+    **dict.fromkeys(("structural_tag", "guided_whitespace_pattern", "mm_processor_kwargs", "repetition_detection"), ()),
+    **dict.fromkeys(("min_new_tokens", "stop_regex", "custom_logit_processor", "lora_path"), ()),
+    **dict.fromkeys(("length_penalty", "num_beams"), (1,)),
+    "thinking_token_budget": (-1,),
+    # llama-server, Ollama and their relatives
+    **dict.fromkeys(("mirostat", "mirostat_mode", "dry_multiplier", "xtc_probability", "dynatemp_range", "top_a"), ()),
+    **dict.fromkeys(("no_repeat_ngram_size", "samplers", "n_probs", "post_sampling_probs", "n_indent"), ()),
+    **dict.fromkeys(("grammar_lazy", "grammar_triggers", "smoothing_factor", "banned_strings"), ()),
+    **dict.fromkeys(("typical_p", "typ_p", "tfs_z", "tfs", "min_keep"), (1,)),
+    **dict.fromkeys(("top_n_sigma", "reasoning_budget", "thinking_budget_tokens", "thinking_budget"), (-1,)),
+    **dict.fromkeys(("t_max_predict_ms", "adaptive_target"), (-1,)),
+    "reasoning_format": ("auto", "deepseek", "parsed"),
+    # The fields of one API in the body of another
+    **dict.fromkeys(("tools", "instructions", "format", "images"), ()),
 }
 #: Other servers' names of options.
 _ALIASES = {
     "timings_per_token": "timings",
     "repeat_penalty": "repetition_penalty",
-    "n_predict": "max_tokens",
+    **dict.fromkeys(("n_predict", "num_predict", "max_new_tokens", "max_output_tokens"), "max_tokens"),
+    **dict.fromkeys(("random_seed", "sampling_seed"), "seed"),
+    "stop_sequences": "stop",
+    "no_stop_trim": "include_stop_str_in_output",
     "guided_json": "json_schema",
     "guided_regex": "regex",
-    "guided_grammar": "grammar",
+    **dict.fromkeys(("guided_grammar", "ebnf"), "grammar"),
 }
 #: The minimum `top_p`, which keeps only the most probable token.
 _MIN_TOP_P = 1e-9
@@ -49,6 +64,7 @@ _MIN_TOP_P = 1e-9
 class _Reasoning(BaseModel):
     effort: str | None = None
     enabled: bool | None = None
+    max_tokens: int | None = None
 
 
 class _ThinkingSwitch(BaseModel):
@@ -70,7 +86,7 @@ class TextFields(BaseModel):
     add_special_tokens: bool | None = Field(None, description="by default for a text, and not for a chat")
     skip_special_tokens: bool | None = None
     include_stop_str_in_output: bool | None = None
-    stop_token_ids: list[Annotated[StrictInt, Field(ge=0, le=UNBOUNDED)]] | None = None
+    stop_token_ids: list[Annotated[StrictInt, Field(ge=0, le=NO_MAX_TOKENS)]] | None = None
 
     @classmethod
     def take(cls, extra: dict[str, Any]) -> TextFields:
@@ -106,6 +122,8 @@ class TextFields(BaseModel):
         return {**{name: value for name, value in own_fields.items() if value is not None}, **given}
 
     def _effort(self) -> str:
+        if self.reasoning and self.reasoning.max_tokens:
+            raise unsupported("reasoning.max_tokens", "give an `effort`")
         effort = self.reasoning_effort or (self.reasoning and self.reasoning.effort) or ""
         if effort and effort not in EFFORTS:
             raise RequestError(f"reasoning_effort must be one of {', '.join(EFFORTS)}", field="reasoning_effort")
@@ -116,6 +134,8 @@ def normalise(extra: dict[str, Any], answers: int) -> None:
     """Rename other servers' options in `extra` to this project's names, and refuse unsupported ones. Raises
     RequestError.
     """
+    if isinstance(extra.get("options"), dict):  # Ollama's, which its clients also send to OpenAI's routes
+        extra |= extra.pop("options") | extra
     for name, neutral in _UNSUPPORTED.items():
         if (value := extra.pop(name, None)) and value not in neutral:
             raise unsupported(name)
@@ -124,18 +144,20 @@ def normalise(extra: dict[str, Any], answers: int) -> None:
     for alias, name in _ALIASES.items():
         if (value := extra.pop(alias, None)) is not None and extra.get(name) is None:
             extra[name] = value
+    if (think := extra.pop("think", None)) is not None:
+        extra.setdefault("reasoning_effort" if isinstance(think, str) else "enable_thinking", think)
     if (choice := extra.pop("guided_choice", None)) is not None:
         extra.setdefault("structured_outputs", {"choice": choice})
 
 
-def sampling(extra: dict[str, Any]) -> dict[str, Any]:
+def sampling(extra: dict[str, Any], response_id: str) -> dict[str, Any]:
     """Pop the options of `mesh.protocol.options` from `extra`, and translate other servers' values for "off", such as
     -1.
     """
     given = {name: value for name in KEYS if (value := extra.pop(name, None)) is not None}
     if (longest := extra.pop("max_completion_tokens", None)) is not None:
         given["max_tokens"] = longest
-    for name, theirs, ours in (("max_tokens", -1, UNBOUNDED), ("top_k", -1, 0), ("top_p", 0, _MIN_TOP_P)):
+    for name, theirs, ours in (("max_tokens", -1, NO_MAX_TOKENS), ("top_k", -1, 0), ("top_p", 0, _MIN_TOP_P)):
         if given.get(name) == theirs and not isinstance(given[name], bool):
             given[name] = ours
     if type(seed := given.get("seed")) is int and -(2**63) <= seed < 0:
@@ -146,6 +168,9 @@ def sampling(extra: dict[str, Any]) -> dict[str, Any]:
         given["stop"] = [each for each in ([stop] if isinstance(stop, str) else stop) if each != ""]
     if type(given.get("priority")) is int:  # in vLLM the lowest goes first
         given["priority"] = -given["priority"]
-    if salt := extra.pop("cache_salt", None):  # vLLM's and SGLang's way to keep a gateway's users apart
+    salt = extra.pop("cache_salt", None)  # vLLM's and SGLang's way to keep a gateway's users apart
+    if extra.pop("cache_prompt", None) is False:  # llama-server's: no other response has this salt
+        salt = ("uncached", response_id)
+    if salt:
         given["user"] = sha256(ascii((given.get("user"), salt)).encode()).hexdigest()
     return given

@@ -45,6 +45,8 @@ class ParsedBody(TypedDict):
     choices_per_prompt: int
     #: The JSON types of each callable function's arguments.
     tools: dict[str, dict[str, list[str]]]
+    #: The types of the tools that the model sees as functions although they are none: "custom" or "tool_search".
+    tool_types: dict[str, str]
     stream: bool
     #: Report token counts at the end of a stream.
     usage: bool

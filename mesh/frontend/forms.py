@@ -27,6 +27,16 @@ class TranslatedBody(Form):
         raise NotImplementedError
 
 
+def overlaid(extra: Document, own: Document) -> Document:
+    """A translated body with one choice: its API's `own` fields that were given, over the `extra` ones of other APIs.
+
+    Raises RequestError.
+    """
+    if extra.get("n") not in (None, 1):
+        raise unsupported("n", "this API has one answer")
+    return extra | {name: value for name, value in own.items() if value is not None} | {"n": 1}
+
+
 def joined(texts: Iterable[str]) -> str:
     """Join the text parts of a chat message, with a newline wherever no white space separates two parts."""
     found: list[str] = []

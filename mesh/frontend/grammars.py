@@ -65,8 +65,11 @@ def _of_format(given: Mapping[str, Any]) -> dict[str, Any]:
     match given.get("type"):
         case "text":
             return {}
-        case "json_object":
-            return {"json_schema": {"type": "object"}}
+        case "json_object":  # llama-server takes a schema here
+            schema = given.get("schema")
+            return {
+                "json_schema": enforceable(schema) if schema and isinstance(schema, Mapping) else {"type": "object"}
+            }
         case "json_schema":
             # `/v1/responses` has the schema beside the type, chats one level below.
             described = given.get("json_schema", given)

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator
 
-from mesh.frontend.forms import Document, Form, TranslatedBody, content_of, image_part, unsupported
+from mesh.frontend.forms import Document, Form, TranslatedBody, content_of, image_part, overlaid, unsupported
 
 #: Options about how Ollama loads a model. Here the job's plan decides that.
 _LOADING = frozenset(
@@ -57,14 +57,8 @@ class _Generation(TranslatedBody):
         """The translated fields that chats and text prompts share: all but the prompt. Raises RequestError."""
         options = {name: value for name, value in (self.options or {}).items() if name not in _LOADING}
         limit = options.pop("num_predict", None)
-        found = {
-            **(self.model_extra or {}),
-            **options,
-            "model": self.model,
-            "stream": self.stream is not False,
-            "n": 1,
-            "max_tokens": -1 if limit in (0, -2) else limit,
-        }
+        own = {"model": self.model, "stream": self.stream is not False, "max_tokens": -1 if limit in (0, -2) else limit}
+        found = overlaid({**(self.model_extra or {}), **options}, own)
         if isinstance(self.format, dict):
             found["response_format"] = {"type": "json_schema", "schema": self.format}
         elif self.format:
@@ -76,14 +70,14 @@ class _Generation(TranslatedBody):
         if not messages:
             return {"model": self.model}
         last = messages[-1]
-        return {
-            **self.common(),
+        own = {
             "messages": messages,
             "continue_final_message": last["role"] == "assistant" and not last.get("tool_calls"),
-            "reasoning_effort" if isinstance(self.think, str) else "enable_thinking": self.think,
+            "think": self.think,
             "logprobs": self.logprobs,
             "top_logprobs": self.top_logprobs,
         }
+        return overlaid(self.common(), own)
 
 
 class OllamaChatBody(_Generation):
@@ -108,7 +102,7 @@ class OllamaChatBody(_Generation):
                 message |= {"name": given.tool_name, "tool_call_id": given.tool_call_id or following}
             messages.append({**message, "reasoning_content": given.thinking})
         tools = [{"type": "function", **tool} for tool in self.tools or ()]
-        return {**self.chat(messages), "tools": tools}
+        return self.chat(messages) | ({"tools": tools} if messages else {})
 
 
 class OllamaGenerateBody(_Generation):

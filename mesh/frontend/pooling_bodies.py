@@ -12,10 +12,12 @@ from mesh.protocol.pooling import Inputs, pooling_request
 from mesh.sampling import SamplingParams
 from mesh.wire.v1 import mesh_pb2
 
-#: Options of other servers that would change the result.
+#: Options that would change the result: other servers', and those that only some of these routes take.
 _UNSUPPORTED = (
     *("messages", "instruction", "prompt_name", "task", "embd_normalize", "embed_dtype", "endianness"),
     *("add_special_tokens", "max_tokens_per_doc", "rank_fields", "truncation_side", "use_activation"),
+    *("input_type", "instruct", "output_dimension", "output_dtype", "embedding_type", "late_chunking", "normalized"),
+    *("raw_scores", "activation", "truncation", "max_chunks_per_doc", "top_k", "dimensions", "pooling", "normalize"),
 )
 
 

@@ -207,7 +207,8 @@ async def test_a_chat_with_tools_gets_the_files_own_template(job):
         ("/api/chat", {"repeat_last_n": 9}, {}, 9),
         ("/api/chat", {"repeat_last_n": 9}, {"repeat_last_n": 0}, 0),
         ("/api/chat", {}, {"repeat_last_n": -1}, 2**32 - 1),
-        ("/v1/chat/completions", {}, {"repeat_last_n": 9}, None),
+        ("/v1/chat/completions", {}, {"repeat_last_n": 9}, 9),
+        ("/v1/chat/completions", {}, {}, None),
         ("/v1/chat/completions", {"repeat_penalty": 1.2}, {}, 64),
     ],
 )

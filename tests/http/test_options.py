@@ -7,6 +7,7 @@ import pytest
 from mesh.daemon.http.ollama import Ollama
 from mesh.errors import CONTEXT_EXCEEDED, RequestError, context_exceeded
 from mesh.frontend.bodies import read
+from mesh.protocol.modelfile import Modelfile
 from mesh.rpc.errors import RpcFailure, from_rpc
 from mesh.sampling import SamplingParams
 from mesh.wire.errors import ending
@@ -160,6 +161,13 @@ async def test_sampling_has_the_models_defaults_and_takes_what_other_servers_do(
         ("min_tokens", 5),
         ("best_of", 3),
         ("mirostat", 2),
+        ("samplers", ["temperature"]),
+        ("n_probs", 3),
+        ("typ_p", 0.5),
+        ("min_new_tokens", 5),
+        ("stop_regex", "x+"),
+        ("format", "json"),
+        ("verbosity", "some"),
         ("chat_template", "x"),
         ("chat_template_kwargs", {"messages": []}),
         ("chat_template_kwargs", 7),
@@ -173,6 +181,67 @@ async def test_sampling_has_the_models_defaults_and_takes_what_other_servers_do(
 async def test_what_cannot_be_honoured_is_refused_by_name(job_of, field, value):
     answer = await job_of().post(PATH, messages=[USER], **{field: value})
     assert (answer.status_code, answer.json()["error"]["param"]) == (400, field)
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "field"),
+    [
+        (PATH, {"messages": [USER | {"images": ["AAAA"]}]}, "messages.0.images"),
+        (PATH, {"messages": [USER, {"role": "assistant", "content": "Y", "prefix": True}]}, "messages.1.prefix"),
+        (PATH, {"messages": [USER], "reasoning": {"max_tokens": 9}}, "reasoning.max_tokens"),
+        ("/v1/completions", {"prompt": "Hi", "tools": [RAIN]}, "tools"),
+        ("/v1/responses", {"input": "Hi", "n": 2}, "n"),
+        ("/v1/embeddings", {"input": "Hi", "input_type": "query"}, "input_type"),
+    ],
+)
+async def test_an_option_is_refused_wherever_it_would_be_lost(job_of, path, body, field):
+    assert (await job_of().post(path, **body)).json()["error"]["param"] == field
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        (PATH, {"max_output_tokens": 3, "stop_sequences": ["x"], "random_seed": 5}),
+        (PATH, {"options": {"num_predict": 3, "stop": ["x"], "seed": 4}, "seed": 5}),
+        ("/v1/messages", {"max_tokens": 3, "stop": ["x"], "seed": 5}),
+        ("/api/chat", {"options": {"max_tokens": 3, "stop": ["x"], "seed": 5}}),
+    ],
+)
+async def test_the_options_of_another_api_are_honoured(job_of, path, body):
+    job = job_of()
+    await job.post(path, messages=[USER], **body)
+    assert (job.message.max_tokens, job.message.stop, SamplingParams.unpack(job.started.sampling).seed) == (3, ["x"], 5)
+
+
+async def test_json_object_with_a_schema_is_held_to_that_schema(job_of):
+    job = job_of('{"a": 1}')
+    await job.post(PATH, messages=[USER], response_format={"type": "json_object", "schema": {"type": "array"}})
+    assert job.masked.startswith(job.script)
+
+
+async def test_a_request_without_the_prompt_cache_shares_no_prefix_with_any_other(job_of):
+    job, users = job_of(), []
+    for caches in (True, True, False, False):
+        await job.post(PATH, messages=[USER], cache_prompt=caches, user="ada")
+        users.append(job.message.user)
+    assert users[:2] == ["ada", "ada"] and len(set(users)) == 3
+
+
+@pytest.mark.parametrize(
+    ("own", "fields", "system"),
+    [
+        ("", {"verbosity": "low"}, "Be kind.\nKeep your answers brief."),
+        ("Rhyme.", {"verbosity": "low"}, "Rhyme.\n\nKeep your answers brief."),
+        ("", {"verbosity": "medium"}, "Be kind."),
+        ("", {"system": "Rhyme."}, "Rhyme."),
+        ("Rhyme.", {"system": "Rhyme."}, "Rhyme."),
+    ],
+)
+async def test_verbosity_and_the_field_system_reach_the_system_message(job_of, own, fields, system):
+    job = job_of("Yes.", STRICT)
+    job.modelfile = Modelfile(system="Be kind.")
+    await job.chat([{"role": "system", "content": own}, USER] if own else [USER], **fields)
+    assert job.prompt == f"[system]{system}[user]Rain?"
 
 
 @pytest.mark.parametrize("size", [CONTEXT, 100 * CONTEXT])
@@ -253,7 +322,6 @@ async def test_the_first_turn_of_codex_fits_a_strict_template(job_of):
     items = [{"role": "developer", "content": parts}, USER, USER, {"role": "developer", "content": "Late."}]
     others = [
         {"type": "web_search"},
-        {"type": "custom", "name": "patch"},
         {"type": "namespace", "name": "n", "tools": []},
     ]
     tools = [{"type": "function", **RAIN["function"]}, *others]

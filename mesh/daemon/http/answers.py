@@ -34,6 +34,8 @@ class OpenAIResponse:
     choices: list[ChoiceState]
     answers: int = 1
     id: str = field(default_factory=lambda: secrets.token_hex(12))
+    #: See `ParsedBody`.
+    tool_types: dict[str, str] = field(default_factory=dict)
     #: The choices whose role was sent. openai's client would join a second one to it.
     _introduced: set[int] = field(default_factory=set)
 
@@ -57,7 +59,7 @@ class OpenAIResponse:
             if choice.reasoned:
                 message["reasoning_content"] = choice.reasoned
             if choice.calls:
-                message["tool_calls"] = [_called(call) for call in choice.calls]
+                message["tool_calls"] = [self._called(call) for call in choice.calls]
             fields = {"message": message}
         return {"index": index, **fields, **self._about(choice, choice.finish_reason)}
 
@@ -83,7 +85,7 @@ class OpenAIResponse:
         """Return the stream events for new text or a tool call of one choice."""
         if isinstance(new, ToolCall):
             number = next(number for number, call in enumerate(self.choices[index].calls) if call is new)
-            fields: dict[str, Any] = {"delta": {"tool_calls": [{"index": number, **_called(new)}]}}
+            fields: dict[str, Any] = {"delta": {"tool_calls": [{"index": number, **self._called(new)}]}}
         elif self.chat:
             name = "reasoning_content" if isinstance(new, ReasoningText) else "content"
             fields = {"delta": {name: new} if new else {}}
@@ -94,6 +96,12 @@ class OpenAIResponse:
     def last(self, *, usage: bool) -> list[Event]:
         """The events that end the stream, with token counts if `usage`."""
         return [{**self._head("chat.completion.chunk"), "choices": [], "usage": self.usage()}] if usage else []
+
+    def _called(self, call: ToolCall) -> dict[str, Any]:
+        """Format a tool call as OpenAI does, with a new id."""
+        kind = self.tool_types.get(call.name, "function")
+        given = {"input": call.input} if kind == "custom" else {"arguments": call.arguments}
+        return {"id": f"call_{secrets.token_hex(12)}", "type": kind, kind: {"name": call.name, **given}}
 
     def _part(self, index: int, fields: dict[str, Any], finish_reason: str | None) -> Event:
         choice = {"index": index, **fields, **self._about(self.choices[index], finish_reason)}
@@ -160,9 +168,3 @@ def _or_none(own: mesh_pb2.Logprob, value: T) -> T | None:
 
 def _logprob(each: mesh_pb2.Logprob) -> dict[str, Any]:
     return {"token": each.text, "logprob": each.logprob, "bytes": list(each.raw)}
-
-
-def _called(call: ToolCall) -> dict[str, Any]:
-    """Format a tool call as OpenAI does, with a new id."""
-    function = {"name": call.name, "arguments": call.arguments}
-    return {"id": f"call_{secrets.token_hex(12)}", "type": "function", "function": function}

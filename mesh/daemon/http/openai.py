@@ -64,7 +64,7 @@ class OpenAI(ApiHandlers):
         response = OpenAIResponse("", kind == "chat", int(time.time()), [ChoiceState()], id=call.response_id)
         keep_alive_as(response, call)
         routed = await self._route(kind, call)
-        response.answers = routed.body["choices_per_prompt"]
+        response.answers, response.tool_types = routed.body["choices_per_prompt"], routed.body["tool_types"]
         return await self._answer(routed, call, response)
 
     async def respond(self, call: AuthenticatedRequest) -> Response | None:
@@ -72,7 +72,7 @@ class OpenAI(ApiHandlers):
         response = ItemResponse("", int(time.time()), [ChoiceState()], f"resp_{call.response_id}")
         keep_alive_as(response, call)
         routed = await self._route("response", call)
-        response.namespaced = routed.body.get("namespaced", {})
+        response.namespaced, response.tool_types = routed.body.get("namespaced", {}), routed.body["tool_types"]
         return await self._answer(routed, call, response)
 
     async def tokenize(self, call: AuthenticatedRequest) -> Response:

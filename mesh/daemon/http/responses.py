@@ -1,7 +1,8 @@
-"""The format of OpenAI's `/v1/responses`: a list of items, which are messages and function calls."""
+"""The format of OpenAI's `/v1/responses`: a list of items, which are messages and tool calls."""
 
 from __future__ import annotations
 
+import json
 import secrets
 from dataclasses import dataclass, field
 from typing import Any
@@ -17,6 +18,11 @@ from mesh.models.text.reasoning import ReasoningText
 _MESSAGE, _REASONING = "message", "reasoning"
 _TEXTS = {_MESSAGE: "output_text", _REASONING: "reasoning_text"}
 _IDS = {_MESSAGE: "msg", _REASONING: "rs"}
+#: For the types of calls whose text is streamed: the key of that text, and the name of its events.
+_CALL_TEXTS = {
+    "function_call": ("arguments", "function_call_arguments"),
+    "custom_tool_call": ("input", "custom_tool_call_input"),
+}
 #: Codex drops a stream after 300 s without an event, and comments do not count. The event repeats all output so far,
 #: because openai's JavaScript client replaces its own copy with it, so it is not sent every second.
 _EMPTY_EVENT_S = 5.0
@@ -32,6 +38,7 @@ class ItemResponse:
     id: str = field(default_factory=lambda: f"resp_{secrets.token_hex(12)}")
     #: See `ParsedBody`.
     namespaced: dict[str, list[str]] = field(default_factory=dict)
+    tool_types: dict[str, str] = field(default_factory=dict)
     _output: list[dict[str, Any]] = field(default_factory=list)
     _events: int = 0
 
@@ -48,7 +55,7 @@ class ItemResponse:
             if choice.text or not choice.calls:
                 self._output.append(self._message(choice.text))
                 self._add_logprobs()
-            self._output += map(self._function_call, choice.calls)
+            self._output += map(self._call_item, choice.calls)
         cut = choice.finish_reason == "length"
         usage = {
             "input_tokens": choice.prompt_tokens,
@@ -81,7 +88,7 @@ class ItemResponse:
         events = []
         if isinstance(new, ToolCall):
             events += self._text_ends()
-            events += self._call(self._function_call(new))
+            events += self._call(self._call_item(new))
         elif new:
             kind = _REASONING if isinstance(new, ReasoningText) else _MESSAGE
             if self._writing and self._output[-1]["type"] != kind:
@@ -115,12 +122,18 @@ class ItemResponse:
         self._output[-1]["content"][0]["logprobs"] += new
         return new
 
-    def _function_call(self, call: ToolCall) -> dict[str, Any]:
-        ids = {"id": f"fc_{secrets.token_hex(12)}", "call_id": f"call_{secrets.token_hex(12)}"}
-        names = {"name": call.name}
+    def _call_item(self, call: ToolCall) -> dict[str, Any]:
+        item = {"call_id": f"call_{secrets.token_hex(12)}", "status": "completed"}
+        names, serial = {"name": call.name}, secrets.token_hex(12)
         if call.name in self.namespaced:
             names["namespace"], names["name"] = self.namespaced[call.name]
-        return {"type": "function_call", **ids, **names, "arguments": call.arguments, "status": "completed"}
+        match self.tool_types.get(call.name):
+            case "custom":
+                return {"type": "custom_tool_call", "id": f"ctc_{serial}", **item, **names, "input": call.input}
+            case "tool_search":
+                search = {"execution": "client", "arguments": json.loads(call.arguments)}
+                return {"type": "tool_search_call", "id": f"tsc_{serial}", **item, **search}
+        return {"type": "function_call", "id": f"fc_{serial}", **item, **names, "arguments": call.arguments}
 
     def _text_begins(self, kind: str) -> list[Event]:
         item = self._message("", kind, "in_progress")
@@ -146,14 +159,13 @@ class ItemResponse:
     def _call(self, item: dict[str, Any]) -> list[Event]:
         at = {"item_id": item["id"], "output_index": len(self._output)}
         self._output.append(item)
-        begun = {**item, "arguments": "", "status": "in_progress"}
-        arguments = item["arguments"]
-        return [
-            self._event("output_item.added", output_index=at["output_index"], item=begun),
-            self._event("function_call_arguments.delta", **at, delta=arguments),
-            self._event("function_call_arguments.done", **at, name=item["name"], arguments=arguments),
-            self._event("output_item.done", output_index=at["output_index"], item=item),
-        ]
+        key, stream = _CALL_TEXTS.get(item["type"], ("", ""))
+        begun = {**item, **({key: ""} if key else {}), "status": "in_progress"}
+        events = [self._event("output_item.added", output_index=at["output_index"], item=begun)]
+        if key:
+            events.append(self._event(f"{stream}.delta", **at, delta=item[key]))
+            events.append(self._event(f"{stream}.done", **at, name=item["name"], **{key: item[key]}))
+        return [*events, self._event("output_item.done", output_index=at["output_index"], item=item)]
 
     def _at_text(self) -> dict[str, Any]:
         """The fields that locate the current text item in an event."""

@@ -41,6 +41,12 @@ class ToolCall(NamedTuple):
     name: str
     arguments: str
 
+    @property
+    def input(self) -> str:
+        """The text for a custom tool: the argument `input`, or all that the model wrote if it gave no such text."""
+        text = json.loads(self.arguments).get("input")
+        return text if isinstance(text, str) else self.arguments
+
 
 def read_calls(syntax: CallSyntax, name: str, body: str, tools: Signatures) -> list[ToolCall]:
     """Parse `body` as the arguments of tool calls. Returns none if any part is malformed or names an unknown tool.
