@@ -56,3 +56,12 @@ def test_a_full_disk_costs_the_oldest_rows_and_nothing_else(monkeypatch):
     outputs = ActivationStore(100, Spill(1 << 20, block_bytes=16))
     outputs.add([BatchSlice(1, 0, 10), BatchSlice(2, 0, 10)], bytes(20 * ROW))
     assert (outputs.positions(1), outputs.positions(2), outputs._spill._file) == (0, 10, None)
+
+
+def test_hidden_states_reach_the_disk_only_encrypted():
+    spill, states = Spill(1 << 20, block_bytes=64), b"hidden states..." * 4
+    blocks = [spill.write(states), spill.write(states)]
+    stored = os.pread(spill._file.fileno(), 128, 0)
+    assert len(stored) == 128 and b"hidden" not in stored and stored[:64] != stored[64:]
+    assert list(map(spill.read, blocks)) == [states, states]
+    spill.free(blocks)

@@ -1,4 +1,8 @@
-"""Blocks of bytes in an unnamed temporary file, which disappears however the process ends."""
+"""Blocks of bytes in an unnamed temporary file, which disappears however the process ends.
+
+Its blocks stay on the disk after that, and hidden states reveal their text. So they are encrypted, with a key that only
+this process has.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,8 @@ import os
 import tempfile
 from collections.abc import Iterable
 from typing import IO, Final
+
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 #: Four positions of a 70B model in 16 bits. Less than one block of a spilled sequence stays in memory.
 BLOCK_BYTES: Final = 64 << 10
@@ -20,6 +26,7 @@ class Spill:
         self.block_bytes = block_bytes
         self._max_blocks = max_bytes // block_bytes
         self._file: IO[bytes] | None = None
+        self._aes = algorithms.AES(os.urandom(64))  # XTS takes two keys
         self._made = 0
         self._free: list[int] = []
 
@@ -31,7 +38,9 @@ class Spill:
         try:
             if self._file is None:
                 self._file = tempfile.TemporaryFile(prefix="isthmus-states-", buffering=0)  # noqa: SIM115 - see `free`
-            written = os.pwrite(self._file.fileno(), data, block * self.block_bytes)
+            written = os.pwrite(
+                self._file.fileno(), self._cipher(block).encryptor().update(data), block * self.block_bytes
+            )
         except OSError:
             written = 0
         if written < self.block_bytes:
@@ -45,7 +54,8 @@ class Spill:
     def read(self, block: int) -> bytes:
         """Read a block by index. Raises OSError."""
         assert self._file is not None
-        return os.pread(self._file.fileno(), self.block_bytes, block * self.block_bytes)
+        stored = os.pread(self._file.fileno(), self.block_bytes, block * self.block_bytes)
+        return self._cipher(block).decryptor().update(stored)
 
     def free(self, blocks: Iterable[int]) -> None:
         """Mark blocks as reusable, and close the file once all are free."""
@@ -53,3 +63,7 @@ class Spill:
         if self._file is not None and len(self._free) == self._made:
             self._file.close()
             self._file, self._made, self._free = None, 0, []
+
+    def _cipher(self, block: int) -> Cipher[modes.XTS]:
+        """AES-XTS, the mode of disk encryption, in which a block keeps its size and may be written again."""
+        return Cipher(self._aes, modes.XTS(block.to_bytes(16, "little")))
