@@ -39,9 +39,17 @@ def pooling_of(header: Header) -> str:
 
 
 def check_classifier(headers: Sequence[Header]) -> None:
-    """Raise ModelError for a reranker without a classifier. llama.cpp would give any hidden value as its score."""
-    if pooling_of(headers[0]) == RANK and not any(map(_classifies, headers)):
-        raise ModelError(f"{headers[0].path} is a reranker without its classifier, cls.output.weight: convert it again")
+    """Raise ModelError for a reranker without its whole classifier. llama.cpp would give scores that mean nothing."""
+    first = headers[0]
+    if pooling_of(first) != RANK:
+        return
+    if not any(map(_classifies, headers)):
+        raise ModelError(f"{first.path} is a reranker without its classifier, cls.output.weight: convert it again")
+    if first.fields.get("general.architecture") == "bert" and not any("cls.weight" in it.tensors for it in headers):
+        raise ModelError(
+            f"{first.path} would give wrong scores, because llama.cpp's converter has left out BERT's pooler layer: "
+            "serve this reranker from its safetensors"
+        )
 
 
 def _classifies(header: Header) -> bool:

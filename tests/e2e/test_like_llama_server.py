@@ -100,6 +100,12 @@ def test_a_cross_encoder_is_loaded_by_a_request_and_reranks(fleet, folder):
     assert main(["verify", "cross-encoder", "--peer", fleet.address("hub")]) == 0
 
 
+def test_a_cross_encoder_that_has_lost_its_pooler_is_refused(fleet, folder):
+    path = tiny_files.bert(folder / "no-pooler.gguf", ranks=True, has_pooler=False)
+    with mesh.connect(fleet.address("kim")) as kim, pytest.raises(mesh.ModelError, match="from its safetensors"):
+        kim.submit(str(path)).wait(WAIT_S)
+
+
 def test_qwen3s_reranker_scores_over_two_stages(fleet, folder):
     body = {"query": "a fox", "documents": [*TEXTS, "a document of several chunks " * 12]}
     (expected,) = llama_server.answers(folder / "qwen3-reranker.gguf", [("rerank", body)], pooling="rank")

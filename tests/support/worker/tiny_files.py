@@ -69,8 +69,11 @@ def qwen3_reranker(path):
     return decoder(path, "qwen3", settings=settings, tensors={"cls.output.weight": random_values("cls", (2, HIDDEN))})
 
 
-def bert(path, *, ranks=False):
-    """As that converter writes MiniLM: with mean pooling, or with a classifier and no pooling."""
+def bert(path, *, ranks=False, has_pooler=True):
+    """As that converter writes encoders: with mean pooling, or with a classifier and no pooling.
+
+    It keeps the first layer of RoBERTa's classifier, and leaves out the pooler that is the first layer of BERT's.
+    """
     letters = [*string.ascii_lowercase, *(f"\u2581{each}" for each in string.ascii_lowercase)]
     tokens = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *letters]
     sizes = {"block_count": 2, "context_length": 64, "embedding_length": HIDDEN, "feed_forward_length": 96}
@@ -83,9 +86,8 @@ def bert(path, *, ranks=False):
     layer = dict.fromkeys(("attn_q", "attn_k", "attn_v", "attn_output"), (HIDDEN, HIDDEN))
     layer |= {"ffn_up": (96, HIDDEN), "ffn_down": (HIDDEN, 96)}
     layer |= dict.fromkeys(("attn_output_norm", "layer_output_norm"), (HIDDEN,))
-    shapes |= (
-        modules(layer, "blk.0.") | modules(layer, "blk.1.") | modules({"cls.output": (1, HIDDEN)} if ranks else {})
-    )
+    classifier = {"cls.output": (1, HIDDEN), **({"cls": (HIDDEN, HIDDEN)} if has_pooler else {})}
+    shapes |= modules(layer, "blk.0.") | modules(layer, "blk.1.") | modules(classifier if ranks else {})
     settings = {"general.architecture": "bert", **prefixed("bert", sizes), **prefixed("tokenizer.ggml", tokenizer)}
     save(path, settings, {name: random_values(name, shape) for name, shape in shapes.items()})
     return path
