@@ -7,6 +7,7 @@ verified. The weights come last, so a snapshot that has all of them is complete.
 from __future__ import annotations
 
 import fcntl
+import logging
 import os
 import shutil
 import threading
@@ -17,12 +18,15 @@ from pathlib import Path
 
 from mesh.common.atomic_file import write_atomically
 from mesh.errors import ModelError
+from mesh.models.edits import is_part_of, is_readable_settings, set_aside
 from mesh.models.files import POOLING_DEFAULTS
 from mesh.models.gguf_names import is_projector
 from mesh.models.hub import repository_folders
 from mesh.models.remote.client import HubClient
 from mesh.models.remote.gating import record_gating
 from mesh.models.remote.listing import PARALLEL, Checksum, HubFile, Listing
+
+logger = logging.getLogger(__name__)
 
 #: A progress callback, which receives the bytes present and the total bytes.
 OnProgress = Callable[[int, int], None]
@@ -37,7 +41,8 @@ def download(
 ) -> Path:
     """Download a hub model's missing files into the Hugging Face cache, and return the snapshot's folder.
 
-    With `verify`, the files that are there are hashed, and the damaged ones replaced. Raises ModelError.
+    With `verify`, the files that are there are hashed, and the damaged ones replaced. No edit is lost
+    (`mesh.models.edits`). Raises ModelError.
     """
     try:
         return _Download(client, listing, on_progress or (lambda done, total: None)).run(revision, verify=verify)
@@ -54,6 +59,11 @@ def is_intact(path: Path, file: HubFile) -> bool:
         while checksum.is_binding and (data := source.read(_CHUNK_BYTES)):
             checksum.update(data)
     return checksum.matches
+
+
+def is_edited(path: Path) -> bool:
+    """Whether a file of a snapshot may be the user's: it links to no blob, or lacks its blob's hash. Raises OSError."""
+    return not path.is_symlink() or not is_intact(path, HubFile(path.name, path.stat().st_size, path.resolve().name))
 
 
 class _Download:
@@ -106,7 +116,12 @@ class _Download:
 
     def _is_damaged(self, file: HubFile) -> bool:
         there = [path for path in (self._snapshot / file.path, self._home / "blobs" / file.etag) if path.is_file()]
-        return bool(there) and not is_intact(there[0], file)
+        if not there or is_intact(there[0], file):
+            return False
+        if is_readable_settings(link := self._snapshot / file.path):
+            logger.warning("%s was edited, and stays: delete it and pull again to get the hub's", link)
+            return False
+        return True
 
     def _partial(self, file: HubFile) -> Path:
         return self._home / "blobs" / f"{file.etag}.partial"
@@ -145,7 +160,11 @@ class _Download:
         with lock.open("a") as held:
             fcntl.flock(held, fcntl.LOCK_EX)
             if is_damaged or not blob.is_file():
-                self._fill(file).replace(blob)
+                fresh = self._fill(file)
+                for former in (link, blob) if is_damaged else ():
+                    if former.is_file() and not former.is_symlink() and not is_part_of(former, fresh):
+                        set_aside(former, self._home, f"{self._listing.commit}/{file.path}")
+                fresh.replace(blob)
             if is_damaged or not link.is_file():
                 link.parent.mkdir(parents=True, exist_ok=True)
                 link.unlink(missing_ok=True)  # a damaged copy, or a link whose blob was deleted

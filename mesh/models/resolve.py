@@ -8,13 +8,14 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from mesh.errors import ModelError
-from mesh.models.download import OPTIONAL, OnProgress, download, is_intact
+from mesh.models.download import OPTIONAL, OnProgress, download, is_edited
+from mesh.models.edits import is_readable_settings
 from mesh.models.files import MAX_SMALL_BYTES, POOLING_DEFAULTS, POOLING_FILES, weight_files
 from mesh.models.gguf_names import is_gguf
 from mesh.models.gguf_parts import gguf_of, model_files, part_files
 from mesh.models.hub import HubName, gguf_paths, offline, snapshot
 from mesh.models.remote.client import HubClient, HubUnavailable
-from mesh.models.remote.listing import HubFile, Listing, list_model, listing_of_cached
+from mesh.models.remote.listing import Listing, list_model, listing_of_cached
 from mesh.models.remote.outline import Outline, fetch_outline
 
 OnWait = Callable[[str], None]
@@ -108,7 +109,7 @@ def pull_model(name: str, on_progress: OnProgress | None = None, on_wait: OnWait
 def _check_cached(found: Path, why: ModelError) -> None:
     """Verify a cached model without the hub, as a blob is named after its hash. Raises ModelError, OSError."""
     for path in sorted(found.rglob("*")) if found.is_dir() else model_files(found):
-        if path.is_file() and not is_intact(path, HubFile(path.name, path.stat().st_size, path.resolve().name)):
+        if path.is_file() and path.is_symlink() and is_edited(path) and not is_readable_settings(path):
             raise ModelError(f"{path} is damaged, and cannot be fetched again: {why}")
     if found.is_dir() and not offline() and not _has_tokenizer(found):
         raise why

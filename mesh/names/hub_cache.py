@@ -12,6 +12,8 @@ from typing import Final, NamedTuple
 
 from mesh.errors import ModelError
 from mesh.models.converted import is_converted
+from mesh.models.download import is_edited
+from mesh.models.edits import is_settings, set_aside
 from mesh.models.families import check_served
 from mesh.models.files import read_config
 from mesh.models.gguf_names import GGUF_GLOB, HEAD_MARK, first_part, is_accessory, quantisation_of
@@ -66,7 +68,7 @@ def gguf_names(cache: Path, repository: str) -> list[str]:
 
 
 def remove(cache: Path, name: str) -> int | None:
-    """Delete a repository, or the GGUF files that a hub name selects in it.
+    """Delete a repository, or the GGUF files that a hub name selects in it. Edited settings are set aside.
 
     Returns the bytes freed, or None if nothing of that name is there. Raises OSError.
     """
@@ -76,6 +78,9 @@ def remove(cache: Path, name: str) -> int | None:
         return None
     before = _size(home)
     if name == repository:
+        for file in list((home / "snapshots").rglob("*")):
+            if file.is_file() and is_settings(file) and is_edited(file):
+                set_aside(file, home, str(file.relative_to(home / "snapshots")))
         shutil.rmtree(home)
         return before
     meant = [model for model in _models(repository, home) if name.casefold() in _spellings(repository, home, model)]

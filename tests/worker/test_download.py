@@ -15,6 +15,7 @@ from mesh.models.remote import client
 from mesh.models.remote.client import HubUnavailable
 from mesh.models.remote.gating import may_be_gated
 from mesh.models.resolve import resolve
+from mesh.names.hub_cache import remove
 from mesh.processes.interpreter import python_module
 from mesh.processes.pipe_calls import PipeCalls
 from mesh.weights.hub.listings import listing_of
@@ -349,6 +350,44 @@ def test_pull_fetches_a_damaged_file_again_and_no_other(hub, monkeypatch, file, 
     pull.pull(ID)
     assert files_of(folder) == NEEDED
     assert {path for path, _, _ in hub.sent if "index" not in path} == {file, *missing}
+
+
+@pytest.mark.parametrize("file", ["tokenizer_config.json", "chat_template.jinja"])
+@pytest.mark.parametrize("how", ["through the link", "as a new file", "beside a missing file", "offline"])
+def test_pull_leaves_edited_settings_in_use_until_they_are_deleted(hub, monkeypatch, caplog, file, how):
+    monkeypatch.setattr(pull, "inspected", str)
+    folder, edit = resolve(ID), b'{"of": "my own"}'
+    for name in {"as a new file": [file], "beside a missing file": [SECOND]}.get(how, []):
+        (folder / name).unlink()
+    (folder / file).write_bytes(edit)
+    monkeypatch.setenv("HF_HUB_OFFLINE", str(int(how == "offline")))
+    pull.pull(ID)
+    assert files_of(folder) == NEEDED | {file: edit} and (how == "offline" or "was edited, and stays" in caplog.text)
+    monkeypatch.setenv("HF_HUB_OFFLINE", "0")
+    (folder / file).unlink()
+    pull.pull(ID)
+    assert files_of(folder) == NEEDED
+
+
+def set_aside(folder):
+    return {path.name: path.read_bytes() for path in (folder.parents[2] / ".edited").rglob("*") if path.is_file()}
+
+
+def test_pull_sets_aside_what_it_replaces_unless_that_was_only_cut(hub):
+    folder, changes = resolve(ID), {"config.json": b'{"typo": }', SECOND: b"SECOND"}
+    for _ in range(2):
+        for name, content in (changes | {FIRST: NEEDED[FIRST][:5]}).items():
+            (folder / name).write_bytes(content)
+        pull.pull(ID)
+    assert files_of(folder) == NEEDED
+    assert set_aside(folder) == changes | {f"{name}.1": content for name, content in changes.items()}
+
+
+def test_removing_a_model_keeps_its_edited_and_added_settings(hub):
+    folder, edits = resolve(ID), {"chat_template.jinja": b"mine", "notes.txt": b"also mine"}
+    for name, content in edits.items():
+        (folder / name).write_bytes(content)
+    assert remove(folder.parents[2], ID) and not folder.exists() and set_aside(folder) == edits
 
 
 def test_pull_names_a_damaged_gguf_file_offline_and_mends_it_online(hub, monkeypatch):
