@@ -128,6 +128,16 @@ def _samples(text: str, *, models: bool = True) -> dict[tuple[str, str], float]:
     }
 
 
+@pytest.mark.parametrize("path", ["/health", "/metrics"])
+async def test_a_page_under_a_foreign_name_reads_nothing_and_monitors_do(path: str) -> None:
+    foreign = ("rebound.example", "Rebound.Example.:7780", "127.0.0.1.rebound.example", "localhost.example", "[::1")
+    own = ("localhost:7780", "127.0.0.1", "[::1]:7780", "10.0.0.7:7780", "isthmus:7780", "host.docker.internal:7780")
+    async with _client(Daemon()) as client:
+        for host in (*foreign, *own, "isthmus-ams.default.svc.cluster.local"):
+            assert (await client.get(path, headers={"host": host})).status_code == (403 if host in foreign else 200)
+        assert (await client.get(f"https://ams.example:7780{path}")).status_code == 200
+
+
 async def test_served_models_have_the_metrics_of_vllm_on_request() -> None:
     async with _client(Daemon()) as client:
         samples = _samples((await client.get("/metrics?names=vllm")).text)

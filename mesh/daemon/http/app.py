@@ -5,7 +5,10 @@ Every handler is `async`, so it reads the observer in the daemon's own thread an
 
 from __future__ import annotations
 
+import ipaddress
 from collections.abc import Sequence
+from contextlib import suppress
+from urllib.parse import urlsplit
 
 from prometheus_client.exposition import choose_encoder
 from starlette.applications import Starlette
@@ -20,6 +23,8 @@ from mesh.daemon.http.description import describe
 from mesh.daemon.http.monitoring.metrics import Observer, build_registry
 
 _OPENMETRICS = "application/openmetrics-text"
+#: Nobody can register a name below these. Docker and Podman call their host `host.*.internal`.
+_PRIVATE_DOMAINS = (".localhost", ".localdomain", ".internal", ".svc", ".cluster.local")
 
 
 def build_app(observer: Observer, routes: Sequence[BaseRoute] = ()) -> Starlette:
@@ -31,6 +36,7 @@ def build_app(observer: Observer, routes: Sequence[BaseRoute] = ()) -> Starlette
     registries = {names: build_registry(observer, names) for names in ("", "vllm")}
 
     async def health(request: Request) -> Response:
+        _check_host(request)
         state = observer.state()
         document = {
             "site": observer.site,
@@ -41,6 +47,7 @@ def build_app(observer: Observer, routes: Sequence[BaseRoute] = ()) -> Starlette
         return JSONResponse(document, 200 if state == "serving" else 503)
 
     async def metrics(request: Request) -> Response:
+        _check_host(request)
         # The requested version is dropped: the library raises if it is not a number.
         wanted = _OPENMETRICS if _OPENMETRICS in request.headers.get("accept", "") else ""
         encode, content_type = choose_encoder(wanted)
@@ -53,6 +60,27 @@ def build_app(observer: Observer, routes: Sequence[BaseRoute] = ()) -> Starlette
 def app_of(routes: Sequence[BaseRoute]) -> Starlette:
     """Build a Starlette application with these routes alone."""
     return Starlette(routes=routes, middleware=[Middleware(LoopbackCors)], exception_handlers={HTTPException: _refused})
+
+
+def _check_host(request: Request) -> None:
+    """Refuse a request that a web page may have made by DNS rebinding. Raises HTTPException.
+
+    Over TLS any name will do, because a browser gets no further than a certificate that is not the page's.
+    """
+    if request.scope["scheme"] != "https" and _is_public_name(host := request.headers.get("host", "")):
+        raise HTTPException(403, f"Host {host!r:.80} is not this machine: call localhost, also from a reverse proxy")
+
+
+def _is_public_name(authority: str) -> bool:
+    """Whether a stranger may own the host of `HOST[:PORT]`: it is no address, and no name of a machine or service."""
+    try:
+        host = urlsplit(f"//{authority}").hostname or ""
+    except ValueError:
+        return True
+    with suppress(ValueError):
+        ipaddress.ip_address(host)
+        return False
+    return "." in host and not host.removesuffix(".").endswith(_PRIVATE_DOMAINS)
 
 
 async def _refused(request: Request, error: Exception) -> Response:
