@@ -6,6 +6,8 @@ raises the same class as the peer.
 
 from __future__ import annotations
 
+from mesh.redaction import redacted
+
 #: The longest message, in characters. It may contain names from files and other sites.
 MAX_CHARACTERS = 2000
 #: The exit codes that no restart of a peer mends: a wrong configuration, a data directory in use, a missing identity.
@@ -25,13 +27,13 @@ def one_line(text: object) -> str:
 
 
 class MeshError(Exception):
-    """The base of everything that `mesh` raises on purpose. Its text is always one printable line."""
+    """The base of everything that `mesh` raises on purpose. Its text is one printable line without secrets."""
 
     code = "mesh"
     exit_code = 1
 
     def __str__(self) -> str:
-        return one_line(super().__str__())[:MAX_CHARACTERS]
+        return redacted(one_line(super().__str__())[: 2 * MAX_CHARACTERS])[:MAX_CHARACTERS]
 
     def within(self, place: str) -> MeshError:
         """Say where the error has happened.

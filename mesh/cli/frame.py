@@ -24,6 +24,7 @@ from mesh.cli.interrupt import INTERRUPT
 from mesh.common.environment import unknown_variables
 from mesh.common.user_text import read_secret
 from mesh.errors import BY_ADDRESS, EXIT_INTERRUPTED, ConfigError, MeshError, one_line
+from mesh.redaction import SECRET_PREFIX, redacted
 
 P = ParamSpec("P")
 
@@ -31,8 +32,6 @@ P = ParamSpec("P")
 _OF_SIGNALS = 128
 EXIT_BROKEN_PIPE = _OF_SIGNALS + 13
 
-#: The prefix of an invitation, an access token or an API key, of any version: `mesh.identity.invitation`, `access`.
-SECRET_PREFIX = re.compile(r"isthmus(?:-access|(?:-key|-api)?[0-9]+\.)")
 MAX_SECRET_CHARACTERS = 16 << 10
 
 #: sysexits.h, EX_SOFTWARE: an internal error, as opposed to a user's mistake.
@@ -67,7 +66,7 @@ class Reporter:
 
     def error(self, code: str, message: str) -> None:
         """Print an error as one line on stderr."""
-        message = one_line(message).replace(BY_ADDRESS, "with --peer")
+        message = redacted(one_line(message)).replace(BY_ADDRESS, "with --peer")
         if self.options is not None:
             message = for_command(message, self.options)
         line = json.dumps({"error": code, "message": message}) if self.json else f"error: {message}"
@@ -81,7 +80,7 @@ class Reporter:
     def trace(self) -> None:
         """Print the traceback of the current exception if `--debug` is given."""
         if self.debug:
-            traceback.print_exc()
+            note(redacted(traceback.format_exc().rstrip()))
 
 
 REPORTER = Reporter()

@@ -24,6 +24,14 @@ KNOWN = tuple(
         *("sleep_command", "sleep_after_s", "in_use_command", "wake_users", "wake", "budget_per_day", "notice_command"),
     )
 )
+#: The variables that hold a secret, or may have a login or a key in their value.
+WITH_SECRETS = tuple(
+    PREFIX + key.upper()
+    for key in (
+        *("token", "invite", "account_secret", "proxy", "engine_options"),
+        *("wake", "sleep_command", "in_use_command", "notice_command"),
+    )
+)
 #: Variables that Kubernetes sets in every pod beside a service called "mesh".
 _KUBERNETES = re.compile(r"MESH_(SERVICE_(HOST|PORT)|PORT)(_.*)?")
 

@@ -1,4 +1,7 @@
-"""Logging for a peer's processes: one printable line per message, as text or JSON, even with untrusted names in it."""
+"""Logging for a peer's processes: one printable line per message, as text or JSON, even with untrusted names in it.
+
+What looks like a secret is taken out of every message and traceback.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +11,11 @@ import os
 import re
 import sys
 from datetime import UTC, datetime
+from functools import cache
 from typing import Any
 
 from mesh.errors import MAX_CHARACTERS, RequestError, one_line
+from mesh.redaction import redacted, secrets_in
 
 #: Environment variables that each of the peer's processes reads: see `logs` and `site` in `mesh.config`.
 STYLE, SITE = "MESH_LOGS", "MESH_SITE"
@@ -27,6 +32,10 @@ class OneLine(logging.Formatter):
     lines.
     """
 
+    def format(self, record: logging.LogRecord) -> str:
+        """Format the record and its traceback without secrets."""
+        return _without_secrets(super().format(record))
+
     def formatMessage(self, record: logging.LogRecord) -> str:
         """Format the record as one printable line of at most `MAX_CHARACTERS`."""
         return one_line(super().formatMessage(record))[:MAX_CHARACTERS]
@@ -42,7 +51,7 @@ class JsonLine(logging.Formatter):
 
 def document(record: logging.LogRecord) -> dict[str, Any]:
     """Convert a log record to a dict: time, level, site, module, text, and any job, epoch and request in the text."""
-    text = one_line(record.getMessage())[:MAX_CHARACTERS]
+    text = _without_secrets(one_line(record.getMessage())[: 2 * MAX_CHARACTERS])[:MAX_CHARACTERS]
     found: dict[str, Any] = {
         "at": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
         "level": record.levelname.lower(),
@@ -57,8 +66,17 @@ def document(record: logging.LogRecord) -> dict[str, Any]:
     if request := _REQUEST.search(text):
         found["request"] = request[1]
     if record.exc_info:
-        found["trace"] = logging.Formatter().formatException(record.exc_info)
+        found["trace"] = _without_secrets(logging.Formatter().formatException(record.exc_info))
     return found
+
+
+def _without_secrets(text: str) -> str:
+    return redacted(text, _own_secrets())
+
+
+@cache
+def _own_secrets() -> list[str]:
+    return secrets_in(os.environ)
 
 
 def set_level(name: str) -> None:

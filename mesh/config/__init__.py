@@ -68,6 +68,7 @@ from mesh.config.values import (
 from mesh.devices.spec import DeviceSpec, parse_specs
 from mesh.errors import ConfigError, IdentityRequired
 from mesh.processes.libraries import has_pytorch, needs_pytorch
+from mesh.redaction import HIDDEN, names_secret, redacted, redacted_document
 from topology.snapshot import MAX_PRICE
 from topology.units import parse_bytes, parse_rate
 
@@ -119,6 +120,13 @@ def sites_folder() -> Path:
 
 def _default_data_dir(values: dict[str, Any]) -> Path:
     return sites_folder() / str(values.get("site", "site"))
+
+
+def _plain_options(value: object, depth: int = 0) -> object:
+    """Options without their lists and deeper tables, where a scheduler's scripts and variables stand."""
+    if isinstance(value, dict) and depth < 2:
+        return {key: HIDDEN if names_secret(key) else _plain_options(each, depth + 1) for key, each in value.items()}
+    return value if isinstance(value, str | int | float) else HIDDEN
 
 
 class PeerConfig(BaseSettings):
@@ -290,7 +298,15 @@ class PeerConfig(BaseSettings):
     @field_serializer("proxy")
     def _without_login(self, url: str) -> str:
         """Mask the proxy URL's credentials, because the configuration is printed and included in bug reports."""
-        return re.sub(r"//.*@", "//***@", url)
+        return re.sub(r"//.*@", f"//{HIDDEN}@", url)
+
+    @field_serializer("engine_options", when_used="json")
+    def _without_scripts(self, options: dict[str, Any]) -> object:
+        return _plain_options(options)
+
+    def shown(self) -> dict[str, Any]:
+        """Every value as JSON, without what may be a secret."""
+        return dict(redacted_document(self.model_dump(mode="json")))
 
     @property
     def worker_port_range(self) -> tuple[int, int]:
@@ -526,10 +542,10 @@ def _explained(error: ValidationError, values: Mapping[str, Any], origins: Mappi
     key = str(first["loc"][0])
     message = first["msg"].removeprefix("Value error, ")
     shown = ".".join(map(str, first["loc"][:3])) if key == "wake" else f"{key}={_short(values.get(key))}"
-    shown = key if key == "proxy" or key.endswith("_command") else shown  # they may have a password
+    shown = key if key in ("proxy", "engine_options") or key.endswith("_command") else shown  # they may have a password
     return f"{shown} {origins.get(key, 'by default')}: {message}"
 
 
 def _short(value: object) -> str:
-    text = repr(value)
+    text = redacted(repr(value))
     return text if len(text) <= 80 else text[:77] + "..."

@@ -78,6 +78,30 @@ def test_a_bundle_for_help_holds_no_secrets(peer, tmp_path, monkeypatch):
     assert json.loads(files["mesh-debug/log.json"])[0]["text"] == "line 0"
 
 
+def test_neither_a_bundle_nor_a_check_shows_a_login_or_a_key_among_the_settings(peer, tmp_path, monkeypatch, capsys):
+    variables = {
+        "MESH_PROXY": "http://kim:hunter2@127.0.0.1:9",
+        "MESH_PROXI": "kim:hunter2@127.0.0.1:9",
+        "MESH_NOTICE_COMMAND": "true hunter2",
+        "MESH_WAKE": '{"pc": {"command": "true -P hunter2"}}',
+        "MESH_ALIASES": '{"chat": "https://kim:hunter2@hub.test/a/b"}',
+        "MESH_ENGINE_OPTIONS": '{"partition": "gpu", "setup": ["login hunter2"], "pod": {"env": {"A": "hunter2"}}}',
+        "MESH_REGION": "attic",
+        "HF_TOKEN": "hunter2-of-a-mirror",
+    }
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(
+        "mesh.client.blocking.Mesh.status", lambda self: {"said": ['"hunter2-of-a-mirror"', "DB_PASSWORD=hunter2"]}
+    )
+    assert main(["debug", "-o", str(tmp_path / "all.tar.gz")]) == main(["config", "check"]) == 0
+    with tarfile.open(tmp_path / "all.tar.gz") as archive:
+        files = {name: json.load(archive.extractfile(name)) for name in archive.getnames()}
+    assert "hunter2" not in f"{files}{capsys.readouterr()}"
+    assert files["mesh-debug/about.json"]["environment"]["MESH_REGION"] == "attic"
+    assert files["mesh-debug/config.json"]["engine_options"]["partition"] == "gpu"
+
+
 def test_a_shell_is_told_how_to_complete_and_then_answered(monkeypatch, capsys):
     assert main(["completion", "bash"]) == 0
     assert "_MESH_COMPLETE=complete_bash" in capsys.readouterr().out

@@ -15,4 +15,4 @@ def test_a_secret_is_not_taken_for_a_file_name_and_is_redacted(kind, monkeypatch
     assert "verysecret" not in str(refused.value)
     monkeypatch.setenv("MESH_TOKEN", text)
     assert secret("--token", None, "MESH_TOKEN") == text
-    assert scrubbed(f'"{text}" in isthmus-key.txt') == '"(hidden)" in isthmus-key.txt'
+    assert scrubbed(f'"{text}" in isthmus-key.txt') == '"***" in isthmus-key.txt'

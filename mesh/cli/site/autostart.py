@@ -13,6 +13,7 @@ import typer
 
 from mesh.cli.frame import Debug, note
 from mesh.common.address import split_address
+from mesh.common.environment import WITH_SECRETS
 from mesh.common.host_system import LOCAL_NETWORK_ADVICE, has_local_network_privacy, is_wsl
 from mesh.errors import ConfigError, MeshError
 from mesh.processes.interpreter import python_module
@@ -32,8 +33,6 @@ _INHERITED: Final = re.compile(
 _SECRET: Final = re.compile(
     r"\w+_(TOKEN|INVITE|PASSPHRASE|PASSWORD|SECRET|API_KEY)=|\w+_(PROXY|ENDPOINT\w*)=.*@", re.IGNORECASE
 )
-#: Settings that may hold a login or a key. The site has them in a file that only this account can read.
-_REMEMBERED_SECRET: Final = re.compile(r"MESH_(PROXY|WAKE|ENGINE_OPTIONS|\w+_COMMAND)", re.IGNORECASE)
 #: The variables of the clouds' commands, and those among them that are known to hold no secret.
 _OF_CLOUD: Final = re.compile(r"(AWS|CLOUDSDK|GOOGLE|GCLOUD|AZURE|SKYPILOT|SKY|HCLOUD|OCI)_\w+|KUBECONFIG")
 _CLOUD_SETTING: Final = re.compile(
@@ -127,8 +126,8 @@ def _service(peer: RunningPeer | None, site: str, listen: str | None) -> tuple[S
     given = {"site": peer.site, "data_dir": peer.data_dir} if peer else {"site": site} if site else {}
     arguments, variables, folder = _started_with(peer) if peer else ([], dict(os.environ), str(Path.cwd()))
     config = loaded(given, None, {} if peer else variables)  # a site remembers what its peer runs with
-    if peer:
-        variables = {name: value for name, value in variables.items() if not _REMEMBERED_SECRET.fullmatch(name)}
+    if peer:  # every account can read a service's variables, and only this one what the site remembers
+        variables = {name: value for name, value in variables.items() if name.upper() not in WITH_SECRETS}
     arguments = [f"--site={config.site}", *_without(arguments, "--invite", "--site")]
     if listen is not None:
         listen = loaded({"site": config.site, "data_dir": config.data_dir, "listen": listen}, None).listen

@@ -10,22 +10,24 @@ import re
 import sys
 import tarfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from mesh.cli.frame import SECRET_PREFIX, Debug, Peer, note
+from mesh.cli.frame import Debug, Peer, note
+from mesh.common.environment import KNOWN, PREFIX, WITH_SECRETS
 from mesh.errors import ConfigError, MeshError
+from mesh.redaction import HIDDEN, SECRET_PREFIX, names_secret, redacted, redacted_document, secrets_in
 
 if TYPE_CHECKING:
     from mesh.client.blocking import Mesh
 
 _SECRET: Final = re.compile(SECRET_PREFIX.pattern + r"[^\s\"']*")
-#: Variables that hold a secret, or the name of a file with one.
-_HIDDEN: Final = ("MESH_TOKEN", "MESH_INVITE", "MESH_ACCOUNT_SECRET")
+_ASSIGNMENT: Final = re.compile(r"(?<![\w-])([\w-]+)=[^\s\"']+")
 _PACKAGES: Final = (
     "isthmus",
     "isthmus-slim",
@@ -52,12 +54,13 @@ def debug(
 ) -> None:
     """Write one file with everything that somebody needs to help you.
 
-    It holds versions, configuration, members, links, jobs, findings and the log. Tokens, invitations and keys are left
-    out, and no prompt or answer is ever logged. Names of sites, users and models are in it: look before you publish it.
+    It holds versions, configuration, members, links, jobs, findings and the log. Tokens, invitations, logins and keys
+    are left out, and no prompt or answer is ever logged. Names of sites, users and models are in it.
 
     Example: mesh debug -o mesh-debug.tar.gz
     """
-    parts = {name: scrubbed(text) for name, text in collect(peer, config)}
+    scrub = partial(scrubbed, secrets=secrets_in(os.environ))
+    parts = {name: json.dumps(redacted_document(part, scrub), indent=1) for name, part in collect(peer, config)}
     try:
         with os.fdopen(os.open(output, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
             file.write(packed(parts))
@@ -66,7 +69,7 @@ def debug(
     note(f"{output} holds {', '.join(parts)}")
 
 
-def collect(peer: str | None, config: Path | None) -> Iterator[tuple[str, str]]:
+def collect(peer: str | None, config: Path | None) -> Iterator[tuple[str, Any]]:
     """Yield the name and content of each file of the bundle. A part that cannot be collected holds its error
     instead.
     """
@@ -74,8 +77,8 @@ def collect(peer: str | None, config: Path | None) -> Iterator[tuple[str, str]]:
     from mesh.cli.site.doctor import examine, examined_config
     from mesh.client.blocking import Mesh
 
-    yield "about.json", json.dumps(about(), indent=1)
-    yield "config.json", _tried(lambda: loaded({}, config).model_dump(mode="json"))
+    yield "about.json", about()
+    yield "config.json", _tried(lambda: loaded({}, config).shown())
     yield "doctor.json", _tried(lambda: [finding._asdict() for finding in examine(examined_config({}, config, None))])
     questions: dict[str, Callable[[Mesh], Any]] = {
         "status.json": lambda mesh: mesh.status(),
@@ -97,20 +100,22 @@ def about() -> dict[str, Any]:
             packages[name] = version(name)
         except PackageNotFoundError:
             packages[name] = None
-    variables = {key: value for key, value in os.environ.items() if key.upper().startswith("MESH_")}
+    variables = {key: value for key, value in os.environ.items() if key.upper().startswith(PREFIX)}
+    harmless = set(KNOWN) - set(WITH_SECRETS)  # a misspelt variable may be any of them
     return {
         "at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
         "platform": platform.platform(),
         "python": sys.version,
         "cores": os.cpu_count(),
         "packages": packages,
-        "environment": {key: "(hidden)" if key.upper() in _HIDDEN else value for key, value in variables.items()},
+        "environment": {key: value if key.upper() in harmless else HIDDEN for key, value in variables.items()},
     }
 
 
-def scrubbed(text: str) -> str:
-    """Redact everything in `text` that looks like an invitation, an access token or an API key."""
-    return _SECRET.sub("(hidden)", text)
+def scrubbed(text: str, secrets: Iterable[str] = ()) -> str:
+    """Redact `text` more eagerly than a message, because strangers read a bundle."""
+    text = _ASSIGNMENT.sub(lambda found: f"{found[1]}={HIDDEN}" if names_secret(found[1]) else found[0], text)
+    return redacted(_SECRET.sub(HIDDEN, text), secrets)
 
 
 def packed(parts: dict[str, str]) -> bytes:
@@ -125,8 +130,8 @@ def packed(parts: dict[str, str]) -> bytes:
     return buffer.getvalue()
 
 
-def _tried(ask: Callable[[], Any]) -> str:
+def _tried(ask: Callable[[], Any]) -> Any:
     try:
-        return json.dumps(ask(), indent=1)
+        return ask()
     except MeshError as error:
-        return json.dumps({"error": error.code, "message": str(error)})
+        return {"error": error.code, "message": str(error)}

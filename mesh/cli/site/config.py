@@ -31,7 +31,7 @@ def check(
 
     Example: mesh config check peer.toml
     """
-    values = loaded({}, file).model_dump(mode="json")
+    values = loaded({}, file).shown()
     if json:
         print_json(versioned({"config": values}))
         return

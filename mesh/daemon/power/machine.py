@@ -24,6 +24,7 @@ from mesh.common.environment import PREFIX
 from mesh.daemon.lan.interfaces import is_excluded
 from mesh.daemon.power import logind
 from mesh.errors import one_line
+from mesh.redaction import redacted
 
 logger = logging.getLogger(__name__)
 
@@ -83,6 +84,12 @@ def command_environment() -> dict[str, str]:
     return {key: value for key, value in os.environ.items() if not key.startswith(hidden)}
 
 
+def _keys_in(command: Sequence[str]) -> list[str]:
+    """The words of a command's arguments that may be keys: those that are no plain word, option or absolute path."""
+    words = re.findall(r"[^\s=:'\"]+", " ".join(command[1:]))
+    return [word for word in words if not re.fullmatch(r"[a-z-]+|/.*", word)]
+
+
 class LocalMachine:
     """This machine as a `Machine`. No packet is sent on interfaces that match `excluded`."""
 
@@ -106,7 +113,9 @@ class LocalMachine:
                 )
                 output.seek(max(0, output.seek(0, os.SEEK_END) - _OUTPUT_BYTES))
                 printed = one_line(output.read().decode(errors="replace"))
-                return CommandResult(f"ended with code {done.returncode}" if done.returncode else "", printed)
+                if done.returncode:  # the output is logged, and may repeat the arguments
+                    return CommandResult(f"ended with code {done.returncode}", redacted(printed, _keys_in(command)))
+                return CommandResult("", printed)
         except OSError as error:
             return CommandResult(f"cannot be run ({error.strerror})", has_answered=False)
         return CommandResult(f"did not end within {timeout_s:.0f} s", has_answered=False)
