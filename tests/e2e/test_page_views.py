@@ -3,7 +3,10 @@
 import base64
 import contextlib
 import io
+import json
 import re
+import threading
+from types import SimpleNamespace
 
 import pytest
 from PIL import Image
@@ -126,6 +129,81 @@ def test_conversations_and_their_system_prompts_survive_a_reload_also_in_mid_ans
     tab.view.reload()
     expect(chats.locator(".title")).to_have_text(["Other"])
     assert damaged.items() < tab.view.evaluate("({ ...localStorage })").items()
+
+
+def stored(view):
+    """The questions and answers of each conversation in local storage."""
+    chats = [json.loads(text) for key, text in view.evaluate("({ ...localStorage })").items() if key.startswith(PREFIX)]
+    return [[(each["question"], each["answer"]["content"]) for each in chat["exchanges"]] for chat in chats]
+
+
+def test_a_retry_replaces_an_answer_only_with_a_complete_one(visit):
+    peer, tab = visit()
+    answer = say(tab, "First")
+    peer.answer = [{"content": "A longer one that"}, {"error": {"message": "the ring broke"}}]
+    answer.get_by_role("button", name="Retry").click()
+    expect(answer).to_contain_text(re.compile("Hello.*the ring broke"))
+    peer.answer = [{"content": "Half of another"}]
+    peer.may_end.clear()
+    answer.get_by_role("button", name="Retry").click()
+    expect(answer).to_contain_text("Half of another")
+    tab.view.reload()
+    expect(answer).to_contain_text("Hello.")
+    peer.may_end.set()
+    answer.get_by_role("button", name="Retry").click()
+    expect(answer).to_contain_text(re.compile("Half of another.*Retry"))
+    assert stored(tab.view) == [[("First", "Half of another")]]
+
+
+def test_two_tabs_lose_nothing_of_one_chat(visit):
+    peer, tab = visit()
+    old = {"format": 1, "id": "old", "changed": 1, "model": "", "system": "", "temperature": 0.2}
+    old["exchanges"] = [{"question": "Stored by 0.6", "answer": {"content": "Yes.", "finish": "stop"}}]
+    tab.view.evaluate("([key, text]) => localStorage.setItem(key, text)", [f"{PREFIX}old", json.dumps(old)])
+    tab.view.reload()
+    peer.may_end.clear()
+    tab.view.get_by_label("Message").fill("From A")
+    tab.view.keyboard.press("Enter")
+    expect(tab.view.locator(".markdown")).to_have_text(["Yes.", "Hello."])
+    of_a, peer.may_end = peer.may_end, threading.Event()
+    peer.may_end.set()
+    other = SimpleNamespace(view=tab.context.new_page())
+    other.view.goto(tab.view.url)
+    expect(other.view.locator(".turn.user")).to_have_count(2)
+    other.view.get_by_role("button", name="System prompt").click()
+    other.view.get_by_label("System prompt").fill("Be brief.")
+    say(other, "From B")
+    of_a.set()
+    expect(tab.view.get_by_role("button", name="Retry")).to_be_visible()
+    questions = ["Stored by 0.6", "From A", "From B"]
+    expect(tab.view.locator(".turn.user")).to_have_text(questions)
+    assert stored(tab.view) == [list(zip(questions, ("Yes.", "Hello.", "Hello."), strict=True))]
+    # A write that was made without knowing of the others, as when two tabs write at the same moment.
+    other.view.evaluate("([key, text]) => localStorage.setItem(key, text)", [f"{PREFIX}old", json.dumps(old)])
+    other.view.reload()
+    expect(other.view.locator(".turn.user")).to_have_text(questions)
+    say(tab, "Again")
+    assert peer.chats[-1]["messages"][0] == {"role": "system", "content": "Be brief."}
+
+
+def test_a_draft_and_a_chat_survive_a_reload_although_local_storage_is_full(visit):
+    _, tab = visit()
+    say(tab, "First")
+    tab.view.evaluate("""() => {
+      for (let size = 1 << 22, count = 0; size > 0; ) try { localStorage.setItem(count++, "x".repeat(size)) }
+      catch { size >>= 1 }
+    }""")
+    say(tab, "Second")
+    tab.view.get_by_label("Message").fill("Not sent yet")
+    tab.view.evaluate("import('/page/overflow.js').then(({ overflow }) => overflow.all())")  # after earlier writes
+    tab.view.reload()
+    expect(tab.view.locator(".turn.user")).to_have_text(["First", "Second"])
+    expect(tab.view.locator(".markdown")).to_have_text(["Hello."] * 2)
+    expect(tab.view.get_by_label("Message")).to_have_value("Not sent yet")
+    assert stored(tab.view) == [[("First", "Hello.")]]
+    tab.view.get_by_label("Delete the chat First").click()
+    tab.view.get_by_role("button", name="Delete", exact=True).click()
+    assert tab.view.evaluate("import('/page/overflow.js').then(({ overflow }) => overflow.all())") == []
 
 
 def test_a_model_that_reads_images_gets_them_scaled_down_and_they_survive_a_reload(visit, tmp_path):

@@ -175,10 +175,11 @@ class _Handler(BaseHTTPRequestHandler):
             self.document(peer.plan())
             return
         peer.chats.append(body)
+        may_end = peer.may_end  # a test may give the next answer another
         self.reply({"content-type": "text/event-stream"})
         for index, delta in enumerate(peer.answer):
             self.event(delta if "error" in delta else {"choices": [{"delta": delta, "timings": peer.timings(index)}]})
-        peer.may_end.wait(60)
+        may_end.wait(60)
         self.event({"choices": [{"delta": {}, "finish_reason": "stop", "timings": peer.timings(1000)}]})
         self.wfile.write(b"data: [DONE]\n\n")
 

@@ -1,6 +1,6 @@
 // The chat: conversations, the exchanges of one of them, and beside it the ring that answers.
 import { html, useEffect, useLayoutEffect, useRef, useState } from "/page/vendor/htm-preact.js";
-import { useConversations } from "/page/conversations.js";
+import { newId, useConversations, useDraft } from "/page/conversations.js";
 import { generate } from "/page/generate.js";
 import { Thumbnail, imageOf } from "/page/images.js";
 import { Advice, Progress } from "/page/jobs.js";
@@ -28,15 +28,26 @@ function throttled(work, pause_ms) {
   return { call, cancel: () => clearTimeout(timer) };
 }
 
+const length = ({ content, reasoning = "" }) => content.length + reasoning.length;
+
+/** The answer to keep. A new one replaces the `former` once it is complete, or has got further than an incomplete one. */
+function better(former, answer) {
+  if (!former || length(former) === 0 || (answer.finish && length(answer) > 0)) return answer;
+  return former.finish || length(former) > length(answer) ? former : answer;
+}
+
 /** `wanted` is the id of a job that another view has chosen, and `want` clears it. */
 export function Chat({ hidden, jobs, details, loads, sites, wanted, want }) {
   const store = useConversations();
   const { current } = store;
-  const [text, setText] = useState("");
-  /** The `images` of the next message, and the `error` of the last attempt to add some. */
-  const [attached, setAttached] = useState({ images: [] });
-  /** The answer that is being generated: {id} of its conversation, and the `controller` that aborts it. */
+  const [text, setText] = useDraft("text", "");
+  /** The images of the next message, and the error of the last attempt to add some. */
+  const [images, setImages] = useDraft("images", []);
+  const [imageError, setImageError] = useState("");
+  /** The `answer` that is being generated, the {id} of its conversation and of its `exchange`, and the `controller` that aborts it. */
   const [running, setRunning] = useState(null);
+  /** The `error` of the last retry, if its `exchange` has kept its former answer. */
+  const [failed, setFailed] = useState({});
   /** The passes through the ring of the last answer: {id} of its conversation, `job` and `passes`. */
   const [traced, setTraced] = useState({});
   /** What is shown in place of the log on a narrow screen: "conversations" or "ring". */
@@ -45,7 +56,7 @@ export function Chat({ hidden, jobs, details, loads, sites, wanted, want }) {
   const [log, input, chooser, following] = [useRef(null), useRef(null), useRef(null), useRef(true)];
   useLayoutEffect(() => {
     if (following.current) log.current.scrollTo(0, log.current.scrollHeight);
-  }, [current, hidden, panel]);
+  }, [current, running, hidden, panel]);
   useEffect(() => {
     // On a touch screen this would open the keyboard over the page.
     if (!hidden && matchMedia("(hover: hover)").matches) input.current.focus();
@@ -59,31 +70,35 @@ export function Chat({ hidden, jobs, details, loads, sites, wanted, want }) {
   const readsImages = details[job?.job]?.plan?.model?.vision_elements > 0;
   const attach = async (files) => {
     for (const file of files) {
-      const added = await imageOf(file).then((url) => ({ urls: [url] }), (error) => ({ urls: [], error: error.message }));
-      setAttached(({ images, error }) => ({ images: [...images, ...added.urls], error: added.error ?? (file === files[0] ? "" : error) }));
+      if (file === files[0]) setImageError("");
+      await imageOf(file).then((url) => setImages((others) => [...others, url]), (error) => setImageError(error.message));
     }
   };
 
   const answer = async (earlier, exchange) => {
     const controller = new AbortController();
-    let [latest, passes] = [{ content: "", reasoning: "" }, []];
-    const conversation = () => ({ ...current, model: called(job), exchanges: [...earlier, { ...exchange, answer: { ...latest, model: called(job) } }] });
-    following.current = true;
-    setRunning({ id: current.id, controller });
-    setTraced({});
-    store.save(conversation());
-    store.open(current.id);
-    const draw = (durable) => {
-      store.save(conversation(), durable);
+    const model = called(job);
+    let [latest, passes] = [{ content: "", reasoning: "", model }, []];
+    const draw = () => {
+      setRunning({ id: current.id, exchange: exchange.id, answer: latest, controller });
       setTraced({ id: current.id, job: job.job, passes });
     };
-    const updates = [throttled(() => draw(false), DRAW_MS), throttled(() => draw(true), STORE_MS)];
+    const save = () => store.saveExchange(exchange, model, (former) => {
+      const kept = better(former, latest);
+      setFailed(kept === latest ? {} : { exchange: `${current.id} ${exchange.id}`, error: latest.error });
+      return kept;
+    });
+    following.current = true;
+    save();
+    draw();
+    store.open(current.id);
+    const updates = [throttled(draw, DRAW_MS), throttled(save, STORE_MS)];
     // A reload would otherwise look like a broken connection.
-    const leaving = () => (controller.abort(), draw(true));
+    const leaving = () => (controller.abort(), save());
     addEventListener("beforeunload", leaving);
     try {
-      for await (const grown of generate(job.job, conversation(), controller.signal)) {
-        [latest, passes] = [grown.answer, grown.passes];
+      for await (const grown of generate(job.job, { ...current, exchanges: [...earlier, exchange] }, controller.signal)) {
+        [latest, passes] = [{ ...grown.answer, model }, grown.passes];
         for (const update of updates) update.call();
       }
     } catch (error) {
@@ -91,24 +106,22 @@ export function Chat({ hidden, jobs, details, loads, sites, wanted, want }) {
     }
     removeEventListener("beforeunload", leaving);
     for (const update of updates) update.cancel();
-    draw(true);
+    save();
+    draw();
     setRunning(null);
   };
   const send = (event) => {
     event.preventDefault();
     if (!text.trim() || !job || running) return;
     setText("");
-    setAttached({ images: [] });
+    setImages([]);
+    setImageError("");
     input.current.focus();
-    answer(current.exchanges, { question: text.trim(), images: attached.images });
+    answer(current.exchanges, { id: newId(), question: text.trim(), images });
   };
   const again = () => {
     input.current.focus();
     answer(current.exchanges.slice(0, -1), current.exchanges.at(-1));
-  };
-  const change = (changes) => {
-    store.save({ ...current, ...changes });
-    store.open(current.id);
   };
   const show = (opening) => {
     opening();
@@ -133,15 +146,17 @@ export function Chat({ hidden, jobs, details, loads, sites, wanted, want }) {
         ${toggle("ring", "Ring")}
       </div>
       ${settings && html`<fieldset class="settings" disabled=${busy}>
-        <textarea rows="3" aria-label="System prompt" placeholder="How the model should behave in this chat" value=${current.system} onInput=${(event) => change({ system: event.target.value })}></textarea>
-        <label>Temperature <input type="range" min="0" max="2" step="0.1" value=${current.temperature} onInput=${(event) => change({ temperature: Number(event.target.value) })} /> <output>${Number(current.temperature).toFixed(1)}</output></label>
+        <textarea rows="3" aria-label="System prompt" placeholder="How the model should behave in this chat" value=${current.system} onInput=${(event) => store.configure({ system: event.target.value })}></textarea>
+        <label>Temperature <input type="range" min="0" max="2" step="0.1" value=${current.temperature} onInput=${(event) => store.configure({ temperature: Number(event.target.value) })} /> <output>${Number(current.temperature).toFixed(1)}</output></label>
       </fieldset>`}
     </div>
     <div class="log" ref=${log} role="log" tabindex="0" aria-label="Conversation" aria-busy=${busy}
       onScroll=${({ target }) => (following.current = target.scrollHeight - target.scrollTop - target.clientHeight < NEAR_END)}>
       ${current.exchanges.map((each, i) => {
         const last = i === current.exchanges.length - 1;
-        return html`<${Exchange} key=${`${current.id} ${i}`} ...${each} busy=${busy && last} again=${last && job && !running && again} />`;
+        const [key, grows] = [`${current.id} ${each.id}`, busy && running.exchange === each.id];
+        const shown = grows ? running.answer : failed.exchange === key && failed.error ? { ...each.answer, error: failed.error } : each.answer;
+        return html`<${Exchange} key=${key} ...${each} answer=${shown} busy=${grows} again=${last && job && !running && again} />`;
       })}
       ${current.exchanges.length === 0 && html`<${Welcome} job=${job} plan=${details[job?.job]?.plan} />`}
       ${job && job.state !== "ready" && html`<div class="notice"><p><b>${called(job)}</b> ${condition(job) === "waiting" && job.advice ? html`cannot answer: <${Advice} ...${job.advice} />` : `is ${condition(job)}. Messages wait until it is ready.`}</p>
@@ -149,10 +164,10 @@ export function Chat({ hidden, jobs, details, loads, sites, wanted, want }) {
       ${!job && current.exchanges.length > 0 && html`<p class="notice">No model is served. <a href="#models">Start one</a> to go on.</p>`}
     </div>
     <form class="composer" onSubmit=${send}>
-      ${store.unsaved && html`<p class="error" role="alert">The browser's storage is full, so this chat would not survive a reload. Delete older ones.</p>`}
-      ${attached.error && html`<p class="error" role="alert">${attached.error}</p>`}
-      ${attached.images.length > 0 && html`<div class="row attached">${attached.images.map((url, i) => html`<button key=${i} type="button" aria-label=${`Remove image ${i + 1}`}
-        onClick=${() => (setAttached({ images: attached.images.filter((_, other) => other !== i) }), input.current.focus())}><${Thumbnail} url=${url} />×</button>`)}</div>`}
+      ${store.unsaved && html`<p class="error" role="alert">The browser's storage is full, so a chat would not survive a reload. Delete older ones.</p>`}
+      ${imageError && html`<p class="error" role="alert">${imageError}</p>`}
+      ${images.length > 0 && html`<div class="row attached">${images.map((url, i) => html`<button key=${i} type="button" aria-label=${`Remove image ${i + 1}`}
+        onClick=${() => (setImages(images.filter((_, other) => other !== i)), input.current.focus())}><${Thumbnail} url=${url} />×</button>`)}</div>`}
       <div class="field">
         ${readsImages && html`<button type="button" aria-label="Attach an image" title="Attach an image" onClick=${() => chooser.current.click()}>+</button>
           <input ref=${chooser} type="file" accept="image/*" multiple hidden onChange=${({ target }) => (attach([...target.files]), (target.value = ""))} />`}
@@ -165,15 +180,15 @@ export function Chat({ hidden, jobs, details, loads, sites, wanted, want }) {
       </div>
       <small>The sites that hold the model's layers can read what you write.</small>
     </form>
-    ${!hidden && html`<${Ring} plan=${details[job?.job]?.plan} passes=${traced.id === current.id && traced.job === job?.job ? traced.passes : []} sites=${sites} running=${running} />`}
+    ${!hidden && html`<${Ring} plan=${details[job?.job]?.plan} passes=${traced.id === current.id && traced.job === job?.job ? traced.passes : []} sites=${sites} running=${running?.controller} />`}
   </section>`;
 }
 
 function Conversations({ store, running, show }) {
   return html`<aside id="conversations" aria-label="Chats">
     <button type="button" onClick=${() => show(store.begin)}>New chat</button>
-    <ul>${store.all.map(({ id, exchanges }) => {
-      const title = shortened(exchanges[0].question, 44).replace(/\s+\S{0,12}…$/, "…");
+    <ul>${store.all.map(({ id, system, exchanges }) => {
+      const title = shortened(exchanges[0]?.question ?? system, 44).replace(/\s+\S{0,12}…$/, "…");
       return html`<li key=${id} class=${id === store.current.id ? "chosen" : ""}>
         <button type="button" class="title" aria-current=${id === store.current.id} onClick=${() => show(() => store.open(id))}>${title}</button>
         ${running?.id !== id && html`<${Confirm} label=${`Delete the chat ${title}`} verb="Delete" act=${() => store.remove(id)}>×</${Confirm}>`}
