@@ -3,6 +3,9 @@
 A stage loads the whole model under its own layer numbers, so that llama.cpp builds the very graph that it builds on one
 device. ggml asks a buffer type for each tensor's size before it allocates, and leaves out tensors that have an address.
 That question is answered here, and a placeholder gets the address of a tiny buffer on which all transfers do nothing.
+
+ggml hands a batch of transfers to the buffer of its first tensor if all buffers have one type, as placeholders and real
+caches do. So no buffer may take batches while llama.cpp copies a state (`one_by_one`).
 """
 
 from __future__ import annotations
@@ -25,6 +28,8 @@ _TRANSFER: Final = CFUNCTYPE(None, c_void_p, c_void_p, c_void_p, c_size_t, c_siz
 _DO_NOTHING: Final = CFUNCTYPE(c_bool)(lambda: True)
 #: Places in the tables of functions that begin `ggml_backend_buffer_type` and `ggml_backend_buffer`.
 _NAME_SLOT, _ALLOCATE_SLOT, _INIT_TENSOR_SLOT, _SET_TENSOR_SLOT, _GET_TENSOR_SLOT = 0, 1, 2, 4, 5
+#: A buffer's table ends with `cpy_tensor`, `clear` and `reset` within this many slots. Batched transfers may follow.
+_UNBATCHED_SLOTS: Final = 11
 _MAX_SLOTS: Final = 32
 _USAGE_WEIGHTS: Final = 1
 #: Held while a table of functions is changed: the tables belong to the whole process.
@@ -83,7 +88,7 @@ def untouched_outputs(lib: Library, host_type: int, sizes: range = range(sys.max
             return original(own_type, size)
         made.append(buffer := plain(cpu_type, size))
         if buffer:
-            _slots(buffer)[_count_functions(lib, buffer) - 2] = _address(_DO_NOTHING)  # `clear`, which `reset` follows
+            _slots(buffer)[_clear_slot(lib)] = _address(_DO_NOTHING)
         return int(buffer or 0)
 
     with _replaced(host_type, _ALLOCATE_SLOT, _ALLOCATE, allocate):
@@ -91,20 +96,26 @@ def untouched_outputs(lib: Library, host_type: int, sizes: range = range(sys.max
 
 
 @contextmanager
-def holding_back(buffers: Collection[int], *, writes: bool = False) -> Iterator[list[Transfer]]:
+def one_by_one(lib: Library, buffers: Collection[int]) -> Iterator[None]:
+    """Within the block, each transfer from or to `buffers` goes alone to the buffer of its own tensor."""
+    with _overwritten(buffers, _bulk_slots(lib), None):
+        yield
+
+
+def batches_transfers(lib: Library) -> bool:
+    """Whether this release has transfers of several tensors at once."""
+    return _count_functions(lib) > _UNBATCHED_SLOTS
+
+
+@contextmanager
+def holding_back(lib: Library, buffers: Collection[int], *, writes: bool = False) -> Iterator[list[Transfer]]:
     """Within the block, the reads from `buffers`, or the `writes` to them, are listed and not carried out."""
     transfers: list[Transfer] = []
     slot = _SET_TENSOR_SLOT if writes else _GET_TENSOR_SLOT
-    before = {each: _slots(each)[slot] for each in buffers}
     # Only the step thread reads caches and placeholders, so this callback may be freed.
     callback = _TRANSFER(lambda _, *transfer: transfers.append(Transfer._make(transfer)))
-    for buffer in before:
-        _slots(buffer)[slot] = _address(callback)
-    try:
+    with one_by_one(lib, buffers), _overwritten(buffers, (slot,), _address(callback)):
         yield transfers
-    finally:
-        for buffer, original in before.items():
-            _slots(buffer)[slot] = original
 
 
 @functools.cache
@@ -129,9 +140,21 @@ def placeholder_buffer(lib: Library, buffer_type: int) -> int:
     lib.call.ggml_backend_buffer_set_usage(buffer, _USAGE_WEIGHTS)
     slots = _slots(buffer)
     slots[_INIT_TENSOR_SLOT] = None
-    for slot in range(_INIT_TENSOR_SLOT + 1, _count_functions(lib, buffer)):
-        slots[slot] = _address(_DO_NOTHING)
+    for slot in range(_INIT_TENSOR_SLOT + 1, _count_functions(lib)):
+        slots[slot] = None if slot in _bulk_slots(lib) else _address(_DO_NOTHING)
     return buffer
+
+
+@contextmanager
+def _overwritten(buffers: Collection[int], slots: Collection[int], function: int | None) -> Iterator[None]:
+    before = {(buffer, slot): _slots(buffer)[slot] for buffer in buffers for slot in slots}
+    for buffer, slot in before:
+        _slots(buffer)[slot] = function
+    try:
+        yield
+    finally:
+        for (buffer, slot), original in before.items():
+            _slots(buffer)[slot] = original
 
 
 @contextmanager
@@ -150,10 +173,23 @@ def _replaced(table: int, slot: int, kind: Any, function: Callable[..., int]) ->
             slots[slot] = before
 
 
-def _count_functions(lib: Library, buffer: int) -> int:
+@functools.cache
+def _count_functions(lib: Library) -> int:
     """The length of a buffer's table of functions, which differs between releases. The buffer's type follows it."""
-    slots, buffer_type = _slots(buffer), lib.call.ggml_backend_buffer_get_type(buffer)
-    return next(slot for slot in range(_MAX_SLOTS) if slots[slot] == buffer_type)
+    buffer_type = lib.call.ggml_backend_cpu_buffer_type()
+    buffer = lib.call.ggml_backend_buft_alloc_buffer(buffer_type, 1)
+    count = next(slot for slot in range(_MAX_SLOTS) if _slots(buffer)[slot] == buffer_type)
+    lib.call.ggml_backend_buffer_free(buffer)
+    return count
+
+
+def _clear_slot(lib: Library) -> int:
+    return min(_count_functions(lib), _UNBATCHED_SLOTS) - 2
+
+
+def _bulk_slots(lib: Library) -> tuple[int, ...]:
+    """The optional functions for strided and batched transfers. Without them ggml makes single transfers."""
+    return *range(_GET_TENSOR_SLOT + 1, _clear_slot(lib) - 1), *range(_UNBATCHED_SLOTS, _count_functions(lib))
 
 
 def _slots(table: int) -> Any:

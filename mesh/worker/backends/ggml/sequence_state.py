@@ -22,7 +22,7 @@ from mesh.worker.backends.ggml.abi import GgmlTensor
 from mesh.worker.backends.ggml.files.slices import layer_of
 from mesh.worker.backends.ggml.graph import storage_of
 from mesh.worker.backends.ggml.library import Library
-from mesh.worker.backends.ggml.placeholders import Transfer, holding_back, leaving_out, placeholder_buffer
+from mesh.worker.backends.ggml.placeholders import Transfer, holding_back, leaving_out, one_by_one, placeholder_buffer
 from mesh.worker.backends.ggml.spans import GPU_GAP_BYTES, read_spans, write_spans
 
 #: Bytes of the state that lie together, with their offset.
@@ -82,7 +82,7 @@ class StateCodec:
         get_size = call.llama_state_seq_get_size if which else call.llama_state_get_size
         get_data = call.llama_state_seq_get_data if which else call.llama_state_get_data
         state = np.empty(get_size(self.context, *which), np.uint8)  # placeholders touch no page
-        with holding_back(self._buffers) as reads:
+        with holding_back(self._lib, self._buffers) as reads:
             size = get_data(self.context, state.ctypes.data, state.nbytes, *which)
         if not size:
             raise RuntimeError(f"llama.cpp gave no state of a sequence: {self._lib.last_errors()}")
@@ -93,7 +93,8 @@ class StateCodec:
         """Replace a `sequence`, or the whole cache, by what `read` gave. Returns whether llama.cpp took it."""
         call, which = self._lib.call, () if sequence is None else (sequence,)
         set_data = call.llama_state_seq_set_data if which else call.llama_state_set_data
-        with holding_back(self._buffers if self._gap_bytes else (), writes=True) as writes:
+        held = self._buffers if self._gap_bytes else ()
+        with one_by_one(self._lib, self._buffers), holding_back(self._lib, held, writes=True) as writes:
             if not set_data(self.context, state.ctypes.data, state.nbytes, *which):
                 return False
         write_spans(self._lib, self._own(writes), self._gap_bytes)
@@ -101,7 +102,7 @@ class StateCodec:
 
     def export(self, sequence: int) -> list[bytes]:
         """Return a record for each layer of all that llama.cpp's `sequence` holds. Raises RuntimeError."""
-        with holding_back([placeholder_buffer(self._lib, self._buffer_type)]) as absent:
+        with holding_back(self._lib, [placeholder_buffer(self._lib, self._buffer_type)]) as absent:
             state, reads = self.read(sequence)
         tensors = {each.tensor for each in reads}
         layers = {each: self._tensors.get(storage_of(each)) for each in tensors}

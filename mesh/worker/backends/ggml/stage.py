@@ -32,6 +32,7 @@ from mesh.worker.backends.ggml.group import META, refused
 from mesh.worker.backends.ggml.image_features import ImageFeatures
 from mesh.worker.backends.ggml.library import Buffers, Library, library
 from mesh.worker.backends.ggml.passes import TileRows, passes
+from mesh.worker.backends.ggml.placeholders import batches_transfers
 from mesh.worker.backends.ggml.recurrent_cache import RecurrentCache
 from mesh.worker.backends.ggml.support import CACHE_FORMATS, cache_refusal, group_refusal, is_plain
 from mesh.worker.backends.ggml.survey import sliding_layers, survey
@@ -430,7 +431,9 @@ def _cache_layout(a: Assignment, held: GgufSlice, context: Context) -> str:
     original = stream.settings.get(f"{stream.settings['general.architecture']}.rope.scaling.original_context_length", 0)
     has_longrope = any("rope_factors_long" in each.name for each in (*stream.tensors, *stream.placeholders))
     streams = context.sequences if context.separate_caches else 1
-    return f"{context.call.ggml_version().decode()} {a.format} {streams} {has_longrope and positions > original}"
+    # With batched transfers Isthmus 0.6 saved records without keys and values, which must not be found.
+    release = context.call.ggml_version().decode() + "+batched" * batches_transfers(library())
+    return f"{release} {a.format} {streams} {has_longrope and positions > original}"
 
 
 def _cache_bytes(a: Assignment, held: GgufSlice) -> int:
