@@ -1,7 +1,7 @@
 """Installs a build of the pinned llama.cpp for this machine: a wheel for its GPU, or one compiled for its CPU.
 
 The build lies outside Python's environment, which may be shared or read-only. It replaces the one before only after it
-has computed a layer.
+has computed a layer and restored a cache.
 """
 
 from __future__ import annotations
@@ -129,13 +129,17 @@ def _compile(scratch: Path, folder: Path, progress: Progress) -> None:
 
 def _tried(folder: Path, *, on_gpu: bool) -> Inventory:
     """Compute with a build in a child process: a driver rejects kernels only at their first use."""
+    from mesh.worker.checks.build_check import fault_in_child  # imports numpy
+    from mesh.worker.checks.build_trial import Setup
+
     path = library_in(folder) or folder
     inventory = listed(path)
     gpus = [each.name for each in inventory.gpus]
     if on_gpu and not gpus:
         raise WorkerError("this build finds no GPU: see if the driver supports it")
-    _, failure = measured(1, _TRIAL_BYTES, gpus[0] if gpus else "", ["q8_0"], path)
-    if failure:
+    device = gpus[0] if gpus else ""
+    _, failure = measured(1, _TRIAL_BYTES, device, ["q8_0"], path)
+    if failure := failure or fault_in_child(Setup(device), path):
         raise WorkerError(failure)
     return inventory
 

@@ -27,6 +27,7 @@ from mesh.processes.orphans import end_with_parent
 from mesh.processes.replies import answer
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.synthetic import ACCELERATOR_WIDE, middle_stage
+from mesh.worker.checks.build_trial import Setup, fault
 from mesh.worker.loading import load_unchecked
 from topology.model import GGML, JAX
 
@@ -145,6 +146,8 @@ def main() -> int:
         try:
             if not Path(request.model, "config.json").exists():
                 write_model(Path(request.model))
+            if request.backend == GGML and (why := fault(Setup(request.ggml_device))):
+                raise WorkerError(why)
             return {"logits": logits(request), "bytes_per_s": bytes_per_s(request) if request.free_bytes else None}
         except Exception as error:  # whatever a library raises on this device is the result
             raise WorkerError(str(error).partition("\n")[0] or type(error).__name__) from None

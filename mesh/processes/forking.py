@@ -48,7 +48,7 @@ _RING = ("mesh.worker.ring.step_loop", "mesh.worker.ring.sampling")
 #: transformers' models import, and every optimiser imports Dynamo.
 IMPORTS = {
     "mesh.worker.process": (*_RING, "mesh.worker.backends.pytorch.stage"),
-    f"mesh.worker.process {NO_PYTORCH}": (*_RING, "mesh.worker.backends.ggml.stage"),
+    f"mesh.worker.process {NO_PYTORCH}": (*_RING, "mesh.worker.checks.build_check"),
     f"mesh.worker.inspect {NO_PYTORCH}": ("mesh.worker.inspect", "topology.model", "numpy"),
     "mesh.frontend": ("mesh.frontend.operations", "mesh.frontend.planning", "topology.planner"),
     "mesh.tasks.worker": ("mesh.tasks.worker",),

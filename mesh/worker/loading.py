@@ -30,11 +30,16 @@ _MEMBER_BYTES = 8 << 30
 
 def load_stage(assignment: Assignment, former: Backend | None, progress: Progress) -> Backend:
     """Load a shard with its backend. Raises ModelError, or WorkerError if weights and KV caches exceed the memory
-    grant, or if its accelerator differs from the CPU (`mesh.worker.checks.device_check`).
+    grant, if llama.cpp fails its trial (`mesh.worker.checks.build_check`), or if the accelerator differs from the CPU
+    (`mesh.worker.checks.device_check`).
     """
     if assignment.offload_rows:  # llama.cpp reads it once, when it finds its GPUs
         os.environ.setdefault("GGML_OP_OFFLOAD_MIN_BATCH", str(assignment.offload_rows))
     load = _loader(assignment, former)
+    if assignment.backend == "ggml":
+        from mesh.worker.checks.build_check import check_build
+
+        check_build(assignment)
     if assignment.ggml_device or (assignment.backend != "ggml" and assignment.device != "cpu"):
         check_device(assignment, load_unchecked, pooled=_is_encoder(assignment))
     return _within_memory(load, assignment, progress)

@@ -53,6 +53,7 @@ def load(a, cache, fault=None, *arguments):
     with (
         contextlib.nullcontext() if fault is None else fault(*arguments),
         patch.dict(os.environ, XDG_CACHE_HOME=str(cache)),
+        patch("mesh.worker.checks.build_check.check_build"),
         patch.object(loading, "load_unchecked", wraps=loading.load_unchecked) as windows,
     ):
         try:

@@ -18,6 +18,7 @@ from msgspec import Struct
 from mesh.common.atomic_file import write_atomically
 from mesh.common.codec import Malformed, decode_json
 from mesh.protocol.assignment import Assignment
+from mesh.version import VERSION
 from topology.model import GGML, JAX
 
 #: Variables by which users choose kernels, or work around a driver's faults.
@@ -39,8 +40,17 @@ def verdict_path(a: Assignment) -> Path:
     Opens the device, so that its driver is loaded.
     """
     model = (a.content or a.model, a.backend, a.dtype, a.format, a.cache.cache_format, a.size > 1, a.host_experts > 0)
+    return _path(a, model)
+
+
+def build_verdict_path(a: Assignment, setup: object) -> Path:
+    """The file of the verdict on llama.cpp itself, on a shard's device. Another release of Isthmus asks more of it."""
+    return _path(a, (VERSION, setup))
+
+
+def _path(a: Assignment, subject: object) -> Path:
     members = [_device(a.backend, "", name) for name in a.ggml_members]
-    key = json.dumps([_device(a.backend, a.device, a.ggml_device), model, *members])
+    key = json.dumps([_device(a.backend, a.device, a.ggml_device), subject, *members])
     name = hashlib.sha256(key.encode()).hexdigest()[:16]
     return platformdirs.user_cache_path("isthmus", appauthor=False) / "checks" / f"{name}.json"
 
@@ -66,9 +76,9 @@ def _device(backend: str, torch_device: str, ggml_device: str) -> list[object]:
     library: object
     if backend == GGML:
         from mesh.worker.backends.ggml.inventory import describe_device
-        from mesh.worker.backends.ggml.library import identity
+        from mesh.worker.backends.ggml.library import library as llama_cpp
 
-        library = [identity(), describe_device(ggml_device)]
+        library = [llama_cpp().stamps, describe_device(ggml_device)]
     elif backend == JAX:
         library = version("jaxlib")
     else:

@@ -10,6 +10,7 @@ from ctypes import CFUNCTYPE, c_bool, c_int, c_void_p
 
 from mesh.worker.backends.ggml.library import Library, library
 from mesh.worker.backends.ggml.placeholders import _address, _slots
+from mesh.worker.checks import build_check
 
 NAMES = ("Twin0", "Twin1", "Twin2", "Twin3")
 #: The lengths of `ggml_backend_device` and `ggml_backend_buffer_type`, and places in them.
@@ -28,6 +29,7 @@ def add_twins(monkeypatch):
     """Make llama.cpp list the devices `NAMES` too."""
     devices = library().devices() | {name: _twin(name) for name in NAMES}
     monkeypatch.setattr(Library, "devices", lambda _: dict(devices))
+    monkeypatch.setattr(build_check, "_tries_here", lambda *_: True)  # a child process would have no twins
 
 
 @functools.cache

@@ -17,7 +17,7 @@ import sys
 import zlib
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from ctypes import c_void_p
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
@@ -98,6 +98,8 @@ class Library:
         self.log = _LOG.callback
         self._operations: dict[str, int] = {}
         self.pinned = _is_pinned(path)
+        #: The `stamps` of the files that were loaded.
+        self.stamps = stamps(path)
         # Before it aborts, ggml would attach a debugger, which keeps the ring waiting for a worker that is lost.
         os.environ.setdefault("GGML_NO_BACKTRACE", "1")
         try:
@@ -193,6 +195,20 @@ def identity() -> str:
         return os.environ.get(VARIABLE) or _wheel_version() or "none"
     # The wheels for CPUs and for GPUs have one version and one path.
     return f"{path} {status.st_size} {status.st_mtime_ns} {os.environ.get(BACKEND_VARIABLE, '')}".rstrip()
+
+
+def stamps(path: Path) -> list[tuple[str, int, int, int]]:
+    """The name, inode, size and time of change of each file of the build that has the libllama `path`.
+
+    A copy can keep a file's size and time of modification, but not these.
+    """
+    folder, found = path.resolve().parent, []
+    backend = [Path(named)] if (named := os.environ.get(BACKEND_VARIABLE)) else []
+    for file in (path, *sorted(folder.glob("libggml*")), *backend):
+        with suppress(OSError):
+            status = file.stat()
+            found.append((str(file), status.st_ino, status.st_size, status.st_ctime_ns))
+    return found
 
 
 def lacks_adapters() -> bool:

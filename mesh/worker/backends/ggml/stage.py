@@ -205,6 +205,10 @@ class GgmlStage(WholeStage):
         else:
             self._cache.import_cache(part, records)
 
+    def defragment(self) -> None:
+        """See `Context.defragment`."""
+        self._context.defragment()
+
     def drop(self, seq_id: int) -> None:
         """Free a sequence's KV cache."""
         self._cache.drop(seq_id)

@@ -56,20 +56,24 @@ def check_device(a: Assignment) -> None:
         raise WorkerError(f"this site's llama.cpp does not reach {a.device}: `mesh doctor` names a build that does")
 
 
-def place(lib: Library, held: GgufSlice, a: Assignment) -> WeightPlacement:
-    """Decide which device holds each of a slice's weights. Raises WorkerError if the library lacks an assigned
-    device, or cannot group them.
-    """
-    tensors = {tensor.name: tensor for tensor in held.stream.tensors}
-    tied = held.tied and EMBEDDING in tensors
+def check_names(lib: Library, a: Assignment) -> None:
+    """Raise WorkerError if the library lacks an assigned device, or cannot group them."""
     if a.members or a.ggml_members:
         group.check_group(lib, a)
+    devices = lib.devices()
+    if missing := [name for name in (a.ggml_device, *a.ggml_members) if name and name not in devices]:
+        what = f"llama.cpp has no device {missing[0]}, only {', '.join(devices)}"
+        raise WorkerError(f"{what}: restart the site, so that it finds its devices again")
+
+
+def place(lib: Library, held: GgufSlice, a: Assignment) -> WeightPlacement:
+    """Decide which device holds each of a slice's weights. Raises as `check_names`."""
+    tensors = {tensor.name: tensor for tensor in held.stream.tensors}
+    tied = held.tied and EMBEDDING in tensors
+    check_names(lib, a)
     if a.ggml_device in ("", "CPU"):
         return WeightPlacement(tied_elsewhere=tied and not a.last)
     devices = lib.devices()
-    if missing := [name for name in (a.ggml_device, *a.ggml_members) if name not in devices]:
-        what = f"llama.cpp has no device {missing[0]}, only {', '.join(devices)}"
-        raise WorkerError(f"{what}: restart the site, so that it finds its devices again")
     gpu, end = devices[a.ggml_device], a.start + a.host_experts
     if members := tuple(devices[name] for name in a.ggml_members):
         return WeightPlacement(gpu, tied_elsewhere=tied and not a.last, members=members)

@@ -13,6 +13,7 @@ from mesh.worker.backends.ggml.files.shards import shard_of
 from mesh.worker.backends.ggml.files.slices import cut
 from mesh.worker.backends.ggml.files.tensors import Tensor
 from mesh.worker.backends.ggml.library import library
+from mesh.worker.backends.ggml.outline import GraphOutline
 from mesh.worker.backends.ggml.stage import GgmlStage
 from mesh.worker.backends.synthetic import HEAD_DIM, Size
 
@@ -77,6 +78,10 @@ class ZeroLayers:
     def close(self) -> None:
         """Do nothing: this model has no open files."""
 
+    def outline(self) -> GraphOutline | None:
+        """What llama.cpp reports of the model's graph; None if its settings tell."""
+        return None
+
     def load(self, assignment: Assignment) -> GgmlStage:
         """Load the layers as a llama.cpp stage."""
         return self.stage(self.assigned(assignment))
@@ -89,6 +94,6 @@ class ZeroLayers:
 
     def stage(self, assignment: Assignment) -> GgmlStage:
         """Load the layers of an assignment by their numbers in this model. A shard's all-reduces exchange nothing."""
-        held = cut(self, assignment)
+        held = cut(self, assignment, self.outline())
         held = shard_of(held, assignment) if assignment.size > 1 else held
         return GgmlStage(assignment, held, Context(library(), held, assignment, lambda done, total: None))
