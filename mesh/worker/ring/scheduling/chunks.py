@@ -70,12 +70,21 @@ class PrefillChunker:
         return max(self._shortest, fits - fits % SHORTEST_CHUNK)
 
     def size_alone(self, step_s: float, rows: int, left: int) -> int:
-        """Return the chunk size for a prompt of `rows` rows that has the ring to itself, with `left` of them to go."""
-        if self._position_s is None or self.expected_s(TILE, step_s) > TILE_S:
+        """Return the chunk size for a prompt of `rows` rows that has the ring to itself, with `left` of them to go.
+
+        It gets whole tiles, and leaves no rest that is shorter than one. Then each row meets the same kernels of
+        llama.cpp on a CPU however the measured times cut the prompt, and one seed gives one text.
+        """
+        if self.expected_s(TILE, step_s) > TILE_S:
             return self.size(step_s=step_s, rows=rows)
-        fits = self._fitting(ALONE_S / self._stages, step_s, rows)
-        size = max(TILE, fits - fits % TILE)
-        return min(self._longest, left if left < size + TILE else size)
+        if self._position_s is None:
+            size = longest = self.size()
+        else:
+            fits = self._fitting(ALONE_S / self._stages, step_s, rows)
+            size, longest = max(TILE, fits - fits % TILE), self._longest
+        if left < size + TILE:
+            size = left if left <= longest or size <= TILE else size - TILE
+        return min(longest, size)
 
     def size_large(self, left: int) -> int:
         """Return the size of a large chunk for a lone prompt with `left` rows to go; 0 if it gets a usual one."""
