@@ -29,7 +29,7 @@ def add_twins(monkeypatch):
     """Make llama.cpp list the devices `NAMES` too."""
     devices = library().devices() | {name: _twin(name) for name in NAMES}
     monkeypatch.setattr(Library, "devices", lambda _: dict(devices))
-    monkeypatch.setattr(build_check, "_tries_here", lambda *_: True)  # a child process would have no twins
+    monkeypatch.setattr(build_check, "check_build", lambda a: None)  # its child process would have no twins
 
 
 @functools.cache
