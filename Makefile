@@ -6,6 +6,7 @@
 #   make quick    the same without the daemons
 #   make test-all all tests but those of `make long`
 #   make long     the proofs that take minutes, and the rows of tables that CI leaves out
+#   make newer-llama  a part of it: compile a newer llama.cpp than the pinned one, and test the backend against that
 #   make combinations  features together on real peers: all pairs of them, then fresh seeds
 #   make rdma     the transport and a tensor-parallel job over soft-RoCE, between two QEMU guests (Debian, as root)
 #   make rdma-setup  as much of that as needs no guest
@@ -41,6 +42,10 @@ WORKERS ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 1)))
 PYTHON ?= $(shell scripts/find_python 2>/dev/null)
 PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 MAIN_TESTS = $$(grep -E '^(tests|--)' tests/main.txt)
+LLAMA_TESTS = $(patsubst %,tests/worker/test_%.py,backend_contract build_check disk_models short_caches \
+  recurrent_models draft_heads ggml_architectures ggml_batches ggml_shards ggml_swapping)
+# Without the other backends, and the tests that give a file of one llama.cpp to another.
+OF_THIS_LLAMA = not (pytorch or jax or vulkan or lavapipe or older_release or llama_server)
 
 # Tests read the small model from its folder: no library may look for a hub.
 export HF_HUB_OFFLINE := 1
@@ -48,7 +53,7 @@ export TOKENIZERS_PARALLELISM := false
 # Compiling all that is installed takes minutes, so Python compiles what it imports. Many containers turn that off.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: setup demo test test-all quick long combinations rdma rdma-setup arm nat check lint types types-darwin
+.PHONY: setup demo test test-all quick long newer-llama combinations rdma rdma-setup arm nat check lint types types-darwin
 .PHONY: wheel slim slim-pinned lowest bench docs tools browser nftables kube vulkan format proto clean distclean
 
 setup: $(VENV)/.compiled $(MODEL).Q4_1.gguf
@@ -109,10 +114,15 @@ test: setup
 test-all: setup
 	$(PYTEST) --budget 25 $(ARGS)
 
-long: setup $(GEMMA) vulkan
+long: setup $(GEMMA) vulkan newer-llama
 	HF_HUB_OFFLINE=0 $(BIN)/python scripts/convert_real_models.py
 	ISTHMUS_THOROUGH=1 $(BIN)/python -m pytest -m "long or hypothesis" --ignore tests/nat $(ARGS)
 	$(BIN)/python scripts/try_installation.py --torch "$(TORCH)" --git --large
+
+newer-llama: setup
+	$(BIN)/python scripts/build_newer_llama.py
+	MESH_LLAMA_LIBRARY=$(CURDIR)/$(VENV)/newer-llama $(BIN)/python -m pytest -m "long or not long" \
+	  -k "$(OF_THIS_LLAMA)" $(LLAMA_TESTS) $(ARGS)
 
 combinations: setup
 	$(BIN)/python -m tests.combinations $(ARGS)

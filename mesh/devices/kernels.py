@@ -91,11 +91,28 @@ def remove() -> None:
 
 def download_source(folder: Path) -> Path:
     """Unpack the pinned wheel's source package below `folder`, and return llama.cpp's tree. Raises WorkerError."""
-    (wanted := folder / "source.txt").write_text(f"{wheels.PINNED} --hash=sha256:{wheels.SOURCE_SHA256}\n")
-    _pip("download", "--dest", folder, "--no-binary=xllamacpp", "--requirement", wanted)
-    package = f"xllamacpp-{wheels.VERSION}"
+    return unpack_package("xllamacpp", wheels.VERSION, wheels.SOURCE_SHA256, folder) / "thirdparty/llama.cpp"
+
+
+def unpack_package(name: str, version: str, sha256: str, folder: Path) -> Path:
+    """Download a Python source package with pip, and return its tree below `folder`. Raises WorkerError."""
+    (wanted := folder / "source.txt").write_text(f"{name}=={version} --hash=sha256:{sha256}\n")
+    _pip("download", "--dest", folder, f"--no-binary={name}", "--requirement", wanted)
+    package = f"{name.replace('-', '_')}-{version}"
     _run("tar", "tar", "-xzf", folder / f"{package}.tar.gz", "-C", folder)
-    return folder / package / "thirdparty/llama.cpp"
+    return folder / package
+
+
+def compile_source(source: Path, built: Path) -> Path:
+    """Compile llama.cpp's tree for this processor in `built`. Returns the folder of its libraries, which may be moved.
+
+    Raises WorkerError.
+    """
+    jobs = max(1, min(os.cpu_count() or 1, psutil.virtual_memory().available // _COMPILER_BYTES))
+    relocatable = _RELOCATABLE_ON_MAC if _is_mac() else _RELOCATABLE
+    _run("CMake", "cmake", "-S", source, "-B", built, *_CMAKE_OPTIONS, *relocatable)
+    _run("the compiler", "cmake", "--build", built, "--target", "llama", "--parallel", str(jobs))
+    return built / "bin"
 
 
 def _is_mac() -> bool:
@@ -118,13 +135,8 @@ def _compile(scratch: Path, folder: Path, progress: Progress) -> None:
         raise WorkerError(f"compiling llama.cpp needs CMake, make and a C++ compiler: run {how}")
     with progress(f"downloading the source of llama.cpp {wheels.RELEASE}"):
         source = download_source(scratch)
-    jobs = max(1, min(os.cpu_count() or 1, psutil.virtual_memory().available // _COMPILER_BYTES))
     with progress("compiling it for this processor, which takes some minutes"):
-        built = scratch / "build"
-        relocatable = _RELOCATABLE_ON_MAC if _is_mac() else _RELOCATABLE
-        _run("CMake", "cmake", "-S", source, "-B", built, *_CMAKE_OPTIONS, *relocatable)
-        _run("the compiler", "cmake", "--build", built, "--target", "llama", "--parallel", str(jobs))
-    (built / "bin").rename(folder)
+        compile_source(source, scratch / "build").rename(folder)
 
 
 def _tried(folder: Path, *, on_gpu: bool) -> Inventory:

@@ -45,6 +45,8 @@ from topology.layer_sizes import SlidingLayers
 
 _Found = TypeVar("_Found")
 _CACHE_ELEMENT_BYTES: Final = 2
+#: Later releases keep a constant matrix beside a layer's cache, and name it like one.
+_ROTATION: Final = b"_rot_l"
 
 
 class _Probe(NamedTuple):
@@ -136,7 +138,7 @@ def head_cache_width(lib: Library, held: GgufSlice, where: str) -> int:
     sizes: dict[int, int] = {}  # ggml asks for a tensor's size several times
 
     def record(tensor: GgmlTensor) -> bool:
-        if tensor.name.startswith(b"cache_") and layer_of(tensor.name.decode()) is not None:
+        if tensor.name.startswith(b"cache_") and _cached_layer(tensor) is not None:
             sizes[ctypes.addressof(tensor)] = lib.call.ggml_nbytes(ctypes.addressof(tensor))
         return True
 
@@ -153,6 +155,10 @@ def head_cache_width(lib: Library, held: GgufSlice, where: str) -> int:
     if not context:
         raise ModelError(f"llama.cpp does not take it: {lib.last_errors()}")
     return math.ceil(sum(sizes.values()) / _CACHE_ELEMENT_BYTES / _SMALL.positions)
+
+
+def _cached_layer(tensor: GgmlTensor) -> int | None:
+    return None if _ROTATION in tensor.name else layer_of(tensor.name.decode())
 
 
 def _caches(small: _Findings, large: _Findings, layers: int) -> tuple[list[int], list[int], bool]:
@@ -196,7 +202,7 @@ def _build(
             found.append(read(graph))
 
     def record(tensor: GgmlTensor) -> bool:
-        if (layer := layer_of(tensor.name.decode())) is None:
+        if (layer := _cached_layer(tensor)) is None:
             return True
         caches.append((min(layer, layers - 1), lib.call.ggml_nbytes(ctypes.addressof(tensor))))
         return False
