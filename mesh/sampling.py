@@ -61,8 +61,8 @@ class SamplingOptions(TypedDict, total=False):
         grammar: The answer is a text of this grammar, in the Lark syntax of llguidance (default none).
         lora: The job's LoRA adapters to apply: the name of one, or as in llama-server a list of `{"id": 0, "scale":
             1.0}`, where an id may be a name too (default none, or the adapter that is the job's model).
-        seed: With the same seed, the same tokens on every plan (default: random, reported in `Generation.seed`; 0 for
-            greedy decoding, which needs none).
+        seed: Fixes the random numbers of sampling. Rounding depends on the plan, the batch and the prefix cache, and
+            can still change a token (default: random, reported in `Generation.seed`; 0 for greedy decoding).
     """
 
     temperature: float
@@ -183,6 +183,8 @@ class SamplingParams:
     dimensions: int = _option(0, 0, _UINT32)
     #: 1: the prompt has images.
     images: int = _option(0, 0, 1)
+    #: 1: no later request can use this one's keys and values, so the prefix cache does not keep them.
+    uncached: int = _option(0, 0, 1)
     #: As in llama.cpp, penalties count only so many last tokens, also those of the prompt. -1: see `SamplingOptions`.
     penalty_window: int = _option(-1, -1, _UINT32)
     #: The scales of LoRA adapters. A job's owner replaces names by ids.

@@ -35,7 +35,7 @@ from mesh.models.text.schemas import argument_types
 from mesh.protocol.content import from_url
 from mesh.protocol.modelfile import Modelfile, context_of, penalty_window
 from mesh.protocol.options import NO_MAX_TOKENS, SEED_BITS, generate_request
-from mesh.sampling import GRAMMARS, MODEL_DEFAULTS
+from mesh.sampling import GRAMMARS, MODEL_DEFAULTS, SamplingParams
 from mesh.wire.limits import MAX_REQUEST_BYTES, check_fields
 from mesh.wire.v1 import mesh_pb2
 
@@ -353,7 +353,11 @@ def _request(
         seed = int.from_bytes(blake2b(request_id.encode(), digest_size=SEED_BITS // 8).digest())
     elif type(seed) is int and 0 <= seed < 2**64:
         seed = (seed + index) % 2**64
-    request = generate_request("", prompt, {**options, "seed": seed})
+    given = {**options, "seed": seed}
+    uncached = given.pop("uncached", False)
+    request = generate_request("", prompt, given)
+    if uncached:
+        request.sampling = replace(SamplingParams.unpack(request.sampling), uncached=1).pack()
     request.MergeFrom(common)
     request.request = request_id
     return _serialised(request)

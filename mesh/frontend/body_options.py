@@ -170,7 +170,7 @@ def sampling(extra: dict[str, Any], response_id: str) -> dict[str, Any]:
         given["priority"] = -given["priority"]
     salt = extra.pop("cache_salt", None)  # vLLM's and SGLang's way to keep a gateway's users apart
     if extra.pop("cache_prompt", None) is False:  # llama-server's: no other response has this salt
-        salt = ("uncached", response_id)
+        salt, given["uncached"] = ("uncached", response_id), True
     if salt:
         given["user"] = sha256(ascii((given.get("user"), salt)).encode()).hexdigest()
     return given

@@ -47,7 +47,7 @@ class Options(SamplingOptions, total=False):
         ignore_eos: Go on after the model's end-of-text token (default False).
         user: Which of your own users it is for. Each gets a fair share and a prefix cache of its own (default you).
         priority: Where requests wait, the highest goes first; above 0 only for your own jobs (default 0).
-        draft: "off" turns speculative decoding off. That costs speed, and never changes a token (default "auto").
+        draft: "off" turns speculative decoding off. That costs speed, and changes only rounding (default "auto").
         timings: Report with every token what its pass through the ring took, see `Chunk.timings` (default False).
         modelfile: Applies to what the request leaves open (default: that of the submitted name, if ollama's store has
             one).

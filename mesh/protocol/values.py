@@ -218,7 +218,7 @@ class Generation:
     timings: Timings
     #: The length of the prompt, in tokens.
     prompt_tokens: int
-    #: Reproduces the generation, on this and on any other plan.
+    #: Gives another generation the same random numbers.
     seed: int
     #: The job's context length if "length" means that the context is full rather than `max_tokens` reached; else 0.
     full_context: int = 0

@@ -224,6 +224,7 @@ async def test_a_request_without_the_prompt_cache_shares_no_prefix_with_any_othe
     for caches in (True, True, False, False):
         await job.post(PATH, messages=[USER], cache_prompt=caches, user="ada")
         users.append(job.message.user)
+        assert SamplingParams.unpack(job.message.sampling).uncached == (not caches)
     assert users[:2] == ["ada", "ada"] and len(set(users)) == 3
 
 

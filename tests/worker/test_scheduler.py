@@ -282,6 +282,19 @@ def test_a_lone_prompt_goes_on_in_whole_tiles_unless_the_device_is_too_slow_for_
     assert lengths == [128, *later]
 
 
+@pytest.mark.parametrize("row_s", [0.001, 0.008, 0.02, 0.1])
+def test_no_measured_time_gives_a_lone_prompt_a_chunk_that_is_shorter_than_a_tile(row_s):
+    """llama.cpp would compute those rows with another kernel, so that one seed would give two texts."""
+    for length in range(64, 999, 11):
+        ring = scheduler()
+        ring.enqueue(request(length=length, max_tokens=1))
+        lengths = []
+        while sum(lengths) < length:
+            lengths.append(len((work := ring.next()).tokens))
+            answer(ring, work, seconds=lengths[-1] * row_s)
+        assert all(each % 64 == 0 for each in lengths[:-1]) and 64 <= min(lengths) <= max(lengths) <= 512
+
+
 # ------------------------------------------------------------------------------------------------ KV cache
 
 
@@ -549,6 +562,14 @@ def test_prompts_that_share_a_few_words_take_them_over_but_do_not_wait_for_each_
     (work,) = all_work(ring)
     assert [fork.position for fork in work.step.forks] == [7, 6]
     assert [part.num_tokens for part in work.step.parts] == [1, 2]
+
+
+def test_a_request_without_the_prompt_cache_leaves_the_kv_cache_as_it_found_it():
+    ring = scheduler(requests=4)
+    ring.enqueue(replace(request("first", 50, 10), sampling=SamplingParams(uncached=1).pack()))
+    (work,) = all_work(ring)
+    answer(ring, work, reason="stop")
+    assert ring.next() is None and ring.ended == [1]
 
 
 def test_states_that_cannot_be_cut_back_are_neither_shared_nor_kept():

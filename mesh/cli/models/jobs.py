@@ -129,7 +129,7 @@ def generate(
     temperature: Annotated[float, typer.Option(help="0 is greedy.")] = 0.0,
     top_p: Annotated[float, typer.Option(help="1 is off.")] = 1.0,
     top_k: Annotated[int, typer.Option(help="0 is off.")] = 0,
-    seed: Annotated[int | None, typer.Option(help="The same seed gives the same tokens [default: random].")] = None,
+    seed: Annotated[int | None, typer.Option(help="Fixes the random numbers of sampling [default: random].")] = None,
     stop: Annotated[list[str] | None, typer.Option(metavar="TEXT", help="End before this text; repeatable.")] = None,
     ignore_eos: Annotated[bool, typer.Option("--ignore-eos", help="Go on after the end-of-text token.")] = False,
     timings: Timings = False,

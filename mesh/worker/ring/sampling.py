@@ -1,6 +1,6 @@
 """Samples the next token. The random number for token i depends only on (seed, i).
 
-So any stage, standby or replacement that continues a request samples the same token, and a stream can be resumed. The
+So whoever continues a request samples the same token from the same logits, and a stream can be resumed. The
 number is the top 53 bits of BLAKE2b over the pair. It selects a token from the cumulative probabilities in token id
 order, not sorted by likelihood: if two plans differ in the last bits of a logit, each boundary moves by as little,
 whereas a sort would swap whole intervals between almost equally likely tokens.

@@ -9,8 +9,8 @@ A gRPC client gets a second, because it may only be switching away from a slow p
 nothing is reported, and the request waits `RETURN_S` for its client. In both cases it ends earlier if its user sends
 another request, or another request needs its KV cache. A request without an id ends with its connection.
 
-If the id is unknown, a new request starts after the tokens that the client has: a token depends only on the preceding
-text, the seed and its index.
+If the id is unknown, a new request starts after the tokens that the client has: but for rounding, a token depends only
+on the preceding text, the seed and its index.
 """
 
 from __future__ import annotations

@@ -51,7 +51,7 @@ class DiskTier:
 
     def begin(self, seq: SequenceState) -> None:
         """Register an admitted request. One without a cache key does not use the tier."""
-        if len(seq.request.cache_key) == MODEL_BYTES + KEY_BYTES and not seq.pooled:
+        if len(seq.request.cache_key) == MODEL_BYTES + KEY_BYTES and not (seq.pooled or seq.params.uncached):
             keys = KeyChain(seq.request.cache_key, seq.tokens, seq.request.images)
             self._running.setdefault(seq.seq_id, _Progress(seq, keys, may_fetch=not seq.misses))
 

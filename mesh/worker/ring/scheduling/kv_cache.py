@@ -102,7 +102,7 @@ class KVCacheManager:
 
     def cache_prefix(self, seq: SequenceState) -> None:
         """Put a finished request's sequence into the prefix cache, or drop it if unsuitable. Call `free` afterwards."""
-        if self._rewinds and seq.num_computed_tokens >= MIN_PREFIX_TOKENS:
+        if self._rewinds and seq.num_computed_tokens >= MIN_PREFIX_TOKENS and not seq.params.uncached:
             cached = seq.tokens[: seq.num_computed_tokens]
             prefix = CachedPrefix(seq.scope, cached, seq.num_allocated, seq.request.images)
             self._prefix_cache.insert(seq.seq_id, prefix)

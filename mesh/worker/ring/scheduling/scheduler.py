@@ -13,8 +13,7 @@ for six passes, or some seconds behind a prompt that had the ring to itself.
 
 A request allocates KV cache as it grows. When none is left, cached prefixes are evicted first. Then the newest request
 of the lowest priority is preempted and recomputed later (as in vLLM, arXiv:2309.06180). So no stage runs out of memory
-in the middle of a stream, and the tokens stay the same, since each depends only on the preceding text, the seed and its
-index.
+in the middle of a stream, and only rounding can change a token, whose random number depends on the seed and its index.
 """
 
 from __future__ import annotations
