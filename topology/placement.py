@@ -30,7 +30,8 @@ Rules:
    or two stages, which see text anyway. A draft model sees text too, so a job with either constraint or with
    `trusted_only` chooses only one that its owner has.
 7. A training whose data lies at named sites takes those as its `trusted_sites`, because they have the text already. Its
-   own `trusted_sites` take precedence.
+   own `trusted_sites` take precedence. Its pipeline runs only at those sites and at the ones that `sites` or
+   `trusted_sites` name, because hidden states give the texts away. Its successors get neither data nor program.
 8. A task runs only at its `sites`. If some of its data must not leave a site, it runs only there.
 
 No rule is ever dropped to keep a job alive.
@@ -157,6 +158,11 @@ def may_fetch_draft(holders: Collection[str], asked: Constraints, owner: str) ->
 def with_data_at(sites: Iterable[str], asked: Constraints) -> Constraints:
     """The constraints of a training whose data lies at these sites (rule 7). `sites` may be empty."""
     return asked if asked.trusted_sites else replace(asked, trusted_sites=tuple(sorted(sites)))
+
+
+def pipeline_sites(sites: Iterable[str], asked: Constraints) -> frozenset[str]:
+    """The sites that may get a stage of a training whose data lies at `sites`, unless they are excluded (rule 7)."""
+    return frozenset(sites).union(asked.sites, asked.trusted_sites)
 
 
 def may_run_task(site: str, sites: Collection[str], immovable_at: Iterable[str]) -> bool:

@@ -183,6 +183,7 @@ def _sites(fleet: Fleet, folder: Path, asked: Mapping[str, Any], times: dict[str
         f"{program.__file__}:make",
         data={name: f"{folder} {name} {pause_s}" for name, pause_s in PAUSES_S.items()},
         memory="512MiB",
+        clip=1.0,  # as the single process that it is compared with
         peer=fleet.address("a"),
         **asked,
     )

@@ -39,7 +39,7 @@ class Kill(NamedTuple):
 
 def train(folder: Path, asked: Mapping[str, Any], seed: int, kill: Kill | None = None) -> Trained:
     """Train the model in the folder on the sites' texts there: see `program.make`."""
-    options = TrainingOptions.parse({**asked, "straggler_timeout_s": 3600.0})  # time is virtual: nobody is late
+    options = TrainingOptions.parse({**asked, "clip": 1.0, "straggler_timeout_s": 3600.0})  # virtual: nobody is late
 
     def member(name: str) -> TrainingSite:
         learner = TorchLearner(*program.make(f"{folder} {name} 0"), device="cpu", clip=1.0, name="program.py")

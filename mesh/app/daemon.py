@@ -152,7 +152,7 @@ def _control_plane(
         appointments = Appointments(
             config.site, identity.cluster, cluster.prover, lambda: identity.certificate.der, lambda: cluster.is_shut_out
         )
-    trainings = Trainings(config.site, config.training, config.data_dir / "training")
+    trainings = Trainings(config.site, config.training, config.data_dir / "training", has_identity=cluster is not None)
     states = StateExchange(trainings.folder, config.site, weights.tickets, weights.fetches)
     states.tidy()  # a peer that was killed may have left some
     control = ControlPlane(

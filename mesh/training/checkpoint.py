@@ -5,9 +5,9 @@
     residual         with sparse rounds, the changes that the site has not sent yet, as one vector
     optimiser.N.KEY  the state of the inner optimiser for parameter N, as in torch's `state_dict`
 
-The metadata has one entry, `training`: a JSON object with the `format`, the round, each site's batch count, and the
-optimiser's non-tensor state. So any safetensors tool can read the model, and any set of sites can resume. Equal states
-produce identical files.
+The metadata has one entry, `training`: a JSON object with the `format`, the `user`, the round, each site's batch count,
+and the optimiser's non-tensor state. So any safetensors tool can read the model, and any set of sites can resume. Equal
+states produce identical files.
 """
 
 from __future__ import annotations
@@ -79,11 +79,12 @@ class _NewerCheckpoint(ValueError):
     """The checkpoint has a newer format than this release can read."""
 
 
-def write(path: Path, layout: Layout, state: CheckpointState, *, shared: bool = False) -> None:
+def write(path: Path, layout: Layout, state: CheckpointState, *, user: str = "", shared: bool = False) -> None:
     """Write a checkpoint without copying the state. Raises OSError.
 
     `layout` gives the parameters' names and shapes, in the order of the flat vectors. A `shared` file omits the format
     version: a joining site fetches it from several sites by its hash, so every release must write the same bytes.
+    `user` is whose checkpoint it is: see `mesh.training.access`.
     """
     tensors = {f"model.{name}": np.asarray(each, order="C") for name, each in state.buffers.items()}
     for name, at in _places(layout):
@@ -95,7 +96,8 @@ def write(path: Path, layout: Layout, state: CheckpointState, *, shared: bool = 
     if state.optimiser is not None:
         plain = state.optimiser.plain
         tensors |= {f"optimiser.{name}": np.ascontiguousarray(each) for name, each in state.optimiser.tensors.items()}
-    metadata = json.dumps({**state.about, "optimiser": plain, **({} if shared else {"format": FORMAT})}, sort_keys=True)
+    labels = {} if shared else {"format": FORMAT, "user": user}
+    metadata = json.dumps({**state.about, "optimiser": plain, **labels}, sort_keys=True)
     try:
         save_file(tensors, path, {"training": metadata})
     except SafetensorError as error:  # it names the system's error in its text
@@ -124,6 +126,15 @@ def read(path: Path, layout: Layout) -> CheckpointState:
         raise ValueError(f"not a checkpoint of this model: {type(error).__name__}: {error}") from None
     optimiser = None if plain is None else Optimiser(tensors, plain)
     return CheckpointState(parameters, momentum, about, optimiser, buffers, residual)
+
+
+def user_of(path: Path) -> str:
+    """Read the name of a checkpoint's user; empty if it has none. Raises ValueError if the file is no checkpoint."""
+    try:
+        with safe_open(path, "numpy") as file:
+            return str(decode_json(file.metadata()["training"]).get("user", ""))
+    except Exception as error:
+        raise ValueError(f"not a checkpoint of this model: {type(error).__name__}: {error}") from None
 
 
 def _names(file: Any, prefix: str) -> list[str]:

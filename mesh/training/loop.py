@@ -39,10 +39,12 @@ from mesh.protocol.worker import (
     StopGeneration,
 )
 from mesh.training import checkpoint
+from mesh.training.access import checkpoint_to_continue
 from mesh.training.checkpoint import CHECKPOINT
 from mesh.training.joining import SharedState
 from mesh.training.learning import program
 from mesh.training.learning.learner import TorchLearner
+from mesh.training.learning.text import unlearnt
 from mesh.training.messages import Broken, RoundMessageKind
 from mesh.training.options import TrainingOptions
 from mesh.training.part import TrainingAssignment
@@ -144,7 +146,8 @@ class TrainingLoop(EpochLoop):
             self._begin(part)
             self._part = part
         # Report on every Prepare, because the job may have a new owner.
-        warnings = {"warnings": self._learner.warnings} if self._learner.warnings else {}
+        found = [*self._learner.warnings, *unlearnt(self._learner.batches, self._replica.options, part.site)]
+        warnings = {"warnings": found} if found else {}
         self._report({"loaded": {**self._pace, "resumed": self._replica.round > 0, **warnings}})
         return {"addresses": addresses, "held": []}
 
@@ -159,10 +162,7 @@ class TrainingLoop(EpochLoop):
         self._failed = False
 
     def _begin(self, part: TrainingAssignment) -> None:
-        """Set up this site's model copy, measure the step time, and load a checkpoint if there is one.
-
-        The training's own checkpoint takes precedence over that of the earlier training that it resumes.
-        """
+        """Set up this site's model copy, measure the step time, and load a checkpoint if there is one."""
         options = TrainingOptions.parse(part.options)
         self._replica = ModelCopy(part.site, self._learner, options)
         self._shared = SharedState(
@@ -178,14 +178,11 @@ class TrainingLoop(EpochLoop):
             raise
         except Exception as error:
             raise RequestError(program.explained(error, part.name)) from None
-        for training in filter(None, (part.training, part.resume)):
-            path = Path(part.folder, training, CHECKPOINT)
-            if path.exists():
-                try:
-                    self._replica.adopt(checkpoint.read(path, self._learner.layout))
-                except ValueError as error:
-                    raise RequestError(f"{part.site}: the checkpoint of {training} is {error}") from None
-                return
+        if (path := checkpoint_to_continue(part)) is not None:
+            try:
+                self._replica.adopt(checkpoint.read(path, self._learner.layout))
+            except ValueError as error:
+                raise RequestError(f"{part.site}: the checkpoint of {path.parent.name} is {error}") from None
 
     def _measured(self) -> dict[str, float]:
         """Run trial steps, and return the seconds and tokens of a step and the number of trained parameters.
@@ -331,7 +328,7 @@ class TrainingLoop(EpochLoop):
 
     def _learn(self, circle: RoundProtocol) -> None:
         """Take one training step. After the round's last step, offer this site's model update for averaging."""
-        replica, began = self._replica, self._clock()
+        replica, began, warned = self._replica, self._clock(), len(self._learner.warnings)
         try:
             with self._exchanging(circle):
                 tokens, loss = self._learner.learn(alone=not replica.is_parallel)
@@ -339,6 +336,8 @@ class TrainingLoop(EpochLoop):
             self._fail(error)
             return
         self._steps += 1
+        if warnings := self._learner.warnings[warned:]:
+            self._report({"warnings": warnings})
         replica.work = replica.work.after(tokens, loss, self._clock() - began)
         if not circle.due:
             return
@@ -386,7 +385,8 @@ class TrainingLoop(EpochLoop):
         """
         self._broken = True
         accused = error.member if isinstance(error, Broken) else self.links.accused(error)
-        self._emit(FailureEvent(self.epoch, accused, describe(error), fatal=False))
+        # A failure that accuses nobody would count as one of the user's program.
+        self._emit(FailureEvent(self.epoch, accused or self._replica.site, describe(error), fatal=False))
 
     def _save(self, *, last: bool = False) -> None:
         """Write a checkpoint if a round has ended and one is due: every `save_s` seconds, and at the end."""
@@ -399,7 +399,7 @@ class TrainingLoop(EpochLoop):
             try:
                 folder.mkdir(mode=0o700, parents=True, exist_ok=True)
                 with replacing(folder / CHECKPOINT) as file:
-                    checkpoint.write(file, self._learner.layout, replica.state())
+                    checkpoint.write(file, self._learner.layout, replica.state(), user=part.user)
             except OSError as error:
                 self._report({"unsaved": f"{part.site}: {error.strerror or error}"})
             self._saved, self._saving_s = (replica.round, now), self._clock() - now

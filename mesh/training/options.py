@@ -34,6 +34,10 @@ _DEFAULTS: Final[Mapping[str, Mapping[str, float]]] = {
     "data_parallel": {"steps": 1},
     "sparse": {"bits": BITS, "density": DENSITY},
 }
+#: The default `clip` when Isthmus makes the steps: that of transformers' Trainer. `noise` needs a bound too.
+CLIP: Final = 1.0
+#: The defaults of a single site, which has nothing to average or send: its rounds leave its steps as they are.
+_ALONE: Final[Mapping[str, float]] = {"rate": 1.0, "momentum": 0.0, "bits": 32}
 _LARGEST: Final = 1 << 40
 
 
@@ -54,8 +58,8 @@ class TrainingOptions:
     fragments: int = 1
     #: For the trimmed mean: how many of the highest and of the lowest values of each coordinate are dropped.
     trim: int = 0
-    #: The max 2-norm of a step's gradient. 0 disables clipping.
-    clip: float = 1.0
+    #: The max 2-norm of a step's gradient. With 0 nothing is clipped, not a site's oversized update either.
+    clip: float = 0.0
     #: Above 0 this enables DP-SGD, with `clip` applied to each example (`mesh.training.learning.private`).
     noise: float = 0.0
     #: How long to wait for stragglers after the first site is done. 0 means half of the round's time, and at least
@@ -144,8 +148,11 @@ class TrainingOptions:
         return asdict(self)
 
     @classmethod
-    def parse(cls, said: Mapping[str, Any]) -> TrainingOptions:
-        """Build and validate training options from a mapping of plain values. Raises RequestError."""
+    def parse(cls, said: Mapping[str, Any], *, tunes_model: bool = False, alone: bool = False) -> TrainingOptions:
+        """Build and validate training options from a mapping of plain values. Raises RequestError.
+
+        Some defaults depend on whether the training `tunes_model` by its name, and whether one site trains `alone`.
+        """
         known = [field.name for field in fields(cls)]
         for name in said:
             if name not in known:
@@ -154,7 +161,13 @@ class TrainingOptions:
             raise RequestError("rounds is missing: say after how many rounds the training ends")
         words = {name: said[name] for name in ("strategy", "loss") if isinstance(said.get(name), str)}
         said = {**said, **{name: word.strip().lower().replace("-", "_") for name, word in words.items()}}
-        return cls(**{**_DEFAULTS.get(str(said.get("strategy")), {}), **said})
+        strategy = said.get("strategy", "diloco")
+        defaults = dict(_DEFAULTS.get(str(strategy), {}))
+        if tunes_model or said.get("noise"):
+            defaults["clip"] = CLIP
+        if alone and strategy in ("auto", *_AUTOMATIC):
+            defaults |= _ALONE
+        return cls(**{**defaults, **said})
 
 
 _NUMBER: Final[Any] = int | float

@@ -49,10 +49,15 @@ class TrainingAssignment:
     memory_bytes: Annotated[int, Meta(ge=1, le=MAX_BYTES)]
     #: Whether an administrator submitted the training, according to the job's owner.
     trusted: bool = False
+    #: The user who trains or publishes, and whether that user is an administrator at this site.
+    user: _Name = ""
+    administrator: bool = False
     #: The id of an earlier training whose checkpoint to start from.
     resume: _Id = ""
     #: The source text of the user's program.
     program: str = field(default="", repr=False)
+    #: Whether the site keeps the program for the job's later owners, which do not have it.
+    is_program_kept: bool = False
     #: If set, the folder of a transformers model to train on the texts that `function` returns or, without a function,
     #: on the file `data`.
     model: str = ""
@@ -61,6 +66,8 @@ class TrainingAssignment:
     threads: int = 0
     #: The folder for checkpoints.
     folder: str = ""
+    #: Whether a stage of a pipeline reports the digest of its site's data, which has to be the same at all sites.
+    compares_data: bool = False
     #: For a stage of a pipeline: its `mesh.training.pipeline.position.StagePosition` as a document.
     stage: Mapping[str, Any] = field(default_factory=dict)
 

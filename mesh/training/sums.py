@@ -92,7 +92,7 @@ class RoundSum:
             return False
         lengths = [_length(names, self.lengths, place) for place in range(len(names))]
         tokens = list(self.tokens.values())
-        verdict = means.judge(tokens, lengths, replica.usual)
+        verdict = means.judge(tokens, lengths, replica.usual, clips=bool(replica.options.clip))
         if self._changes and not self._summed:
             self._summed = True
             mean, outside = means.trimmed_mean(self._changes, tokens, verdict.weights, replica.options.trim)
@@ -123,7 +123,7 @@ class RoundSum:
             except ValueError as error:
                 raise nonsense(name, error) from None
         lengths = [update.length for update in updates]
-        verdict = means.judge(list(self.tokens.values()), lengths, replica.usual)
+        verdict = means.judge(list(self.tokens.values()), lengths, replica.usual, clips=bool(replica.options.clip))
         whole = np.zeros(replica.size, np.float32)
         for update, weight in zip(updates, verdict.weights, strict=True):
             if weight:  # skip dropped sites, since 0 * NaN is NaN

@@ -50,7 +50,8 @@ def test_three_sites_follow_peft_step_by_step_though_one_is_killed_and_serve_the
     proof = PipelineProof(tmp_path, steps=7, gate_at=5, context=20, batch=2)
     with Fleet(sites) as fleet, ThreadPoolExecutor(1) as thread:
         wait_converged(fleet, "a", CONVERGE_TIMEOUT_S)
-        job = proof.train("smol", "ac", fleet.address("a"), lora=8, learning_rate=1e-3, save_s=0.1)
+        where = {"sites": list("abcd"), "trusted_sites": list("ac")}
+        job = proof.train("smol", "a", fleet.address("a"), where, lora=8, learning_rate=1e-3, save_s=0.1)
         reference = thread.submit(with_peft, proof, folder, job)
         progress, lost = proof.kill_middle_stage(job, fleet)
         print(

@@ -180,7 +180,8 @@ def test_what_is_wrong_is_said_in_one_line(fleet):
 def test_a_pipeline_follows_peft_though_a_site_is_killed_and_its_model_is_served(fleet, tiny, tmp_path):
     """Last, because a site stays dead."""
     proof = PipelineProof(tmp_path, steps=6, gate_at=4, context=16, batch=2)
-    job = proof.train(tiny, "acb", fleet.address("a"), strategy="pipeline", lora=2, learning_rate=0.01, save_s=0.1)
+    options = {"strategy": "pipeline", "lora": 2, "learning_rate": 0.01, "save_s": 0.1}
+    job = proof.train(tiny, "a", fleet.address("a"), {"trusted_sites": list("abc")}, **options)
     progress, lost = proof.kill_middle_stage(job, fleet)
     assert [each["site"] for each in progress.stages] == ["a", *set("bc") - {lost}]
     assert proof.losses(job) == pytest.approx(proof.reference(tiny, job)[0], rel=1e-3)

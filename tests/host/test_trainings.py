@@ -1,13 +1,18 @@
 """Whose programs a site trains: nobody's, unless its operator says so."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import msgpack
+import numpy as np
 import pytest
 
 from mesh.devices.local import LocalDevice
 from mesh.errors import NotAllowed, RequestError
+from mesh.training import checkpoint
+from mesh.training.access import checkpoint_to_continue
 from mesh.training.daemon.policy import Trainings
+from mesh.training.daemon.programs import with_program
 from mesh.training.part import TrainingAssignment
 from mesh.wire.v1 import peer_pb2
 from topology.snapshot import Device
@@ -41,6 +46,29 @@ def test_others_are_refused(policy, trusted):
 
 def test_administrators_are_trusted():
     assert read("trusted", trusted=True).trusted
+
+
+@pytest.mark.parametrize(
+    ("written_by", "user", "administrator", "opens"),
+    [
+        ("alice", "alice", False, True), ("alice", "bob", False, False), ("alice", "root", True, True),
+        ("alice", "local@here", True, True), ("local@here", "local@hub", True, False), ("", "alice", False, True),
+    ],
+)  # fmt: skip
+def test_a_checkpoint_opens_for_its_user_and_the_sites_administrators(tmp_path, written_by, user, administrator, opens):
+    (path := tmp_path / "old" / checkpoint.CHECKPOINT).parent.mkdir()
+    numbers = np.zeros(1, np.float32)
+    checkpoint.write(path, {"w": (1,)}, checkpoint.CheckpointState(numbers, numbers, {}), user=written_by)
+    asked = request(resume="old", user=user, administrator=administrator)
+    part = Trainings("here", "on", tmp_path).read(asked, "owner/j", (2, "owner"), LOCAL)
+    assert checkpoint_to_continue(part) == (path if opens else None)
+
+
+def test_a_site_keeps_the_program_for_an_owner_that_does_not_have_it(tmp_path):
+    part = replace(read("on", is_program_kept=True), folder=str(tmp_path))
+    with pytest.raises(RequestError, match=r"t\.py is not at here"):
+        with_program(replace(part, program=""))
+    assert with_program(part) == with_program(replace(part, program="")) == part
 
 
 @pytest.mark.parametrize(

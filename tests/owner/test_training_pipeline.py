@@ -36,7 +36,7 @@ class StageSite(FakePeer):
 
     def __init__(self, name, world):
         super().__init__(name, world)
-        self.requests, self.error, self.step = [], None, 0
+        self.requests, self.error, self.step, self.digest = [], None, 0, "same"
 
     async def prepare(self, request, progress):
         await self._answer()
@@ -44,6 +44,7 @@ class StageSite(FakePeer):
             raise self.error
         self.requests.append(request)
         loaded = {"step": self.step, "step_s": 0.1, "tokens": 10, "parameters": 100}
+        loaded |= {"digest": self.digest} if msgpack.unpackb(request.assignment)["compares_data"] else {}
         self.tell(request.epoch.counter, request.epoch.owner, request.device, loaded=loaded)
         return LoadedShard({"tcp": b"address"})
 
@@ -136,8 +137,7 @@ async def test_a_model_that_no_site_holds_is_split_among_the_sites_with_data_and
     assert report["why"].startswith("pipeline: no device with data holds smol: with its adapters it takes 1.4 GiB in f")
     assert [each["start"] for each in report["stages"]] == [0, *(each["end"] for each in report["stages"][:2])]
     assert report["stages"][-1]["end"] == 32 and max(training.job.workers.values()) <= 800 * MIB
-    assert report["warnings"] == ["a pipeline learns from the data of one site only: that of its first stage"]
-    assert [site for site in "abc" if b"secret" in training[site].requests[0].SerializeToString()] == ["c"]
+    assert "warnings" not in report and not training["d"].requests
 
     await training.tell("c", round=9, **ROUND)
     await training.tell("c", finished=18)
@@ -150,41 +150,76 @@ async def test_a_model_that_no_site_holds_is_split_among_the_sites_with_data_and
 async def test_a_model_that_a_site_holds_is_trained_whole_unless_a_pipeline_is_asked_for(make, autojump_clock):
     whole = await make(mib=2000).ready()
     assert "stages" not in whole.job.report
-    for asked, count in (({"strategy": "pipeline"}, 3), ({"constraints": {"stages": 2}}, 2)):
+    for asked, count in (({"strategy": "pipeline"}, 3), ({"data": "ab", "constraints": {"stages": 2}}, 2)):
         piped = await make(mib=2000, **asked).ready()
         assert len(set(piped.sites)) == len(piped.sites) == count and "as asked" in piped.job.report["why"]
 
 
 async def test_texts_and_labels_stay_at_a_single_site_with_data_unless_another_is_trusted(make, autojump_clock):
-    alone = await make("b").ready()
+    alone = await make("b", constraints={"sites": list("abcd")}, held_out="secret-test.txt").ready()
     assert alone.sites[0] == alone.sites[-1] == "b" and "b" not in alone.sites[1:-1]
-    assert "they get hidden states" in alone.job.report["warnings"][0]
+    assert {site for site in "abcd" for each in alone[site].requests if b"secret" in each.SerializeToString()} == {"b"}
     trusting = await make("b", constraints={"trusted_sites": ["b", "d"], "sites": ["b", "c", "d"]}).ready()
     assert trusting.sites == "bcd" and not trusting.job.report.get("warnings")
-    error = await make("b", mib=550, sites="abcde", strategy="pipeline").error()
+    error = await make("b", mib=550, sites="abcde", strategy="pipeline", constraints={"sites": list("abcde")}).error()
     assert isinstance(error, PlanError) and "unless trusted_sites also names a site for the labels" in str(error)
 
 
 async def test_trusted_sites_also_hold_where_the_model_needs_no_pipeline(make, autojump_clock):
-    for data in ("", "abc"):
-        whole = await make(data, mib=2000, constraints={"trusted_sites": ["a", "c"]}).ready()
-        assert "stages" not in whole.job.report and [site for site in "abcd" if whole[site].requests] == ["a", "c"]
-    assert whole.job.report["left_out"]["b"].startswith("trusted_sites does not name it")
+    whole = await make("", mib=2000, constraints={"trusted_sites": ["a", "c"]}).ready()
+    assert "stages" not in whole.job.report and [site for site in "abcd" if whole[site].requests] == ["a", "c"]
+    named = make("abc", mib=2000, constraints={"trusted_sites": ["a", "c"]})
+    assert "b: trusted_sites does not name it" in str(await named.error()) and not named["b"].requests
+
+
+async def test_a_pipeline_stays_at_the_sites_of_its_data_also_after_a_loss_and_a_takeover(make, autojump_clock):
+    short = make("bc", strategy="pipeline")
+    assert "only if the constraint sites names them" in str(await short.error())
+    training = await make("abc", sites="abcde").ready()
+    taken = replace(training.job, owner="d", state=JobState.RECOVERING, program="")
+    assert not TrainingSpec.read(taken.work).program
+    training.kill("b")
+    await trio.sleep(30)
+    training.run.hand_over()
+    training.begin(taken)
+    training.run.take_over("a", 0.0)
+    await trio.sleep(30)
+    assert taken.state == "recovering" and not short["d"].requests and not training["d"].requests
+    training["b"].dead = False
+    assert sorted((await training.ready(3)).sites) == ["a", "b", "c"] and not training["e"].requests
+
+
+@pytest.mark.parametrize("data", ["abc", ""])
+@pytest.mark.parametrize(("digest", "why"), [("other", "the data at a, b, c differs"), ("", "are streams")])
+async def test_a_pipeline_is_refused_unless_its_sites_have_the_same_data(make, autojump_clock, data, digest, why):
+    training = make(data, sites="abc")
+    training["c"].digest = digest
+    assert why in str(await training.error())
+
+
+async def test_every_site_with_data_gets_a_stage_or_the_pipeline_is_refused(make, autojump_clock):
+    assert sorted((await make("abcd").ready()).sites) == list("abcd"), "although three would do"
+    for constraints in ({"stages": 2}, {"exclude_sites": ["b"]}):
+        error = await make(mib=2000, strategy="pipeline", constraints=constraints).error()
+        assert "would not be learnt" in str(error)
+    common = make("")
+    common["d"].error = NotAllowed("d takes no training")
+    assert sorted((await common.ready()).sites) == list("abc")
 
 
 async def test_sites_that_are_excluded_or_refuse_get_no_stage_and_a_reason(make, autojump_clock):
-    training = make("abc", sites="abcdefg", constraints={"exclude_sites": ["b", "d"]})
+    training = make("ac", sites="abcdefg", constraints={"sites": list("acefg")})
     training["e"].error = NotAllowed("e takes no training")
     training.world.drained.add("g")
     training.world.rtts_s |= {frozenset((site, "f")): 0.2 for site in "ac"}
     await training.ready()
     left_out = training.job.report["left_out"]
     assert training.sites == "afc" and not training["d"].requests
-    assert left_out["e"] == "e takes no training" and left_out["b"].startswith("the constraints do not allow it")
+    assert left_out["e"] == "e takes no training" and not training["b"].requests
 
 
 async def test_a_spare_site_takes_the_place_of_a_lost_one_and_the_report_goes_back_to_the_copy(make, autojump_clock):
-    training = await make("ac", mib=900).ready()
+    training = await make("ac", mib=900, constraints={"sites": list("abcd")}).ready()
     before = training.job.report["stages"]
     lost = training.sites[1]
     for number in (1, 2, 3):
@@ -217,11 +252,11 @@ async def test_it_never_begins_anew_in_silence_when_the_checkpoint_is_gone(make,
     failure = peer_pb2.FailureEvent(reason="it was killed", fatal=True)
     training["b"].report(peer_pb2.WorkerEvent(device="cpu0", epoch={"counter": 1, "owner": "a"}, failure=failure))
     assert str(await training.error()) == "the checkpoint of step 4 is at no site any more"
-    assert str(await make(resume="old").error()) == "resume: no checkpoint of job old is at a, b, c"
+    assert str(await make(resume="old").error()) == "resume: no checkpoint of job old that is yours is at a, b, c"
 
 
 async def test_a_successor_goes_on_with_the_pipeline(make, autojump_clock):
-    training = await make("bc").ready()
+    training = await make("bc", constraints={"sites": list("abcd")}).ready()
     await training.tell("b", round=1, **ROUND)
     taken = replace(training.job, owner="b", state=JobState.RECOVERING)
     training.run.hand_over()
@@ -233,7 +268,7 @@ async def test_a_successor_goes_on_with_the_pipeline(make, autojump_clock):
 
 
 async def test_a_site_without_texts_reads_none_and_other_faults_of_the_data_end_the_job(make, autojump_clock):
-    training = make("abc")
+    training = make("abc", constraints={"sites": list("abcd")})
     training["a"].error = RequestError("cpu0: no text", reason=EMPTY_DATA)
     await training.ready()
     assert training.sites[0] == "b" and "a does not take part: cpu0: no text" in training.job.report["warnings"]

@@ -13,7 +13,7 @@ from mesh.daemon.network.view import RELAYS_S
 from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.errors import EMPTY_DATA, JobFailed, NotAllowed, PlanError, RequestError
 from mesh.protocol.job_states import TRAINING, JobState
-from mesh.training.daemon.owner.run import TrainingRun
+from mesh.training.daemon.owner.run import GATHER_S, TrainingRun
 from mesh.training.daemon.owner.spec import TrainingSpec
 from mesh.training.part import NO_TEXT
 from mesh.wire.v1 import peer_pb2
@@ -289,12 +289,32 @@ async def test_a_successor_goes_on_with_the_workers_that_are_there(make, autojum
     assert mesh["b"].together[-1] == (record.counter + 2, ["c/cpu0"])
 
 
-async def test_a_named_site_that_the_constraints_leave_out_is_told_with_the_reason(make, autojump_clock):
+async def test_a_named_site_that_the_constraints_leave_out_ends_the_job_with_the_reason(make, autojump_clock):
     mesh = make(data=dict.fromkeys("abc", "x"), constraints={"exclude_sites": "c", "needs": "matmul-throughput"})
     mesh.speeds(a=9e9, b=1e9, c=9e9)
-    await mesh.ready()
-    assert mesh.job.report["left_out"]["b"].startswith("needs matmul-throughput: ")
-    assert mesh.job.report["left_out"]["c"].startswith("the constraints do not allow it")
+    await mesh.until(lambda: mesh.job.ended)
+    assert "b: needs matmul-throughput: " in str(mesh.job.error) and not mesh["a"].together
+    assert "c: the constraints do not allow it" in str(mesh.job.error)
+
+
+async def test_a_training_waits_for_a_named_site_that_loads_for_long(make, autojump_clock):
+    mesh = make(data=dict.fromkeys("ab", "x"))
+    mesh["b"].subscribing_s = 3 * GATHER_S
+    await mesh.until(lambda: mesh.job.state == "ready", 4 * GATHER_S)
+    assert mesh["a"].together == [(1, ["b/cpu0"])]
+
+
+async def test_a_training_fails_if_the_data_of_a_named_site_is_not_learnt(make, autojump_clock):
+    late, broken = (make(data=dict.fromkeys("ab", "x")) for _ in range(2))
+    await late.ready()
+    await broken.ready()
+    late["a"].tell(late.run, round=9, **SAID)
+    for name in "ab":
+        late[name].tell(late.run, finished=9)
+    broken["b"].accuse(broken.run, "", "example 900 has no text")
+    await late.until(lambda: late.job.ended and broken.job.ended)
+    assert "learnt nothing from some of its data (b: it was late" in str(late.job.error)
+    assert str(broken.job.error) == "b: example 900 has no text"
 
 
 async def test_a_fast_site_that_takes_no_training_does_not_keep_the_others_out(make, autojump_clock):
@@ -342,7 +362,7 @@ async def test_a_training_that_resumes_with_no_round_left_reports_the_round_of_i
 async def test_a_training_resumes_only_if_some_site_has_the_checkpoint(make, autojump_clock):
     mesh = make(resume="old")
     await mesh.until(lambda: mesh.job.ended)
-    assert str(mesh.job.error) == "resume: no checkpoint of job old is at a, b, c"
+    assert str(mesh.job.error) == "resume: no checkpoint of job old that is yours is at a, b, c"
     mesh = make(resume="old")
     mesh["c"].resumed = True
     await mesh.ready()

@@ -12,7 +12,7 @@ from mesh.errors import RequestError
 from mesh.training.daemon.owner.spec import TrainingSpec
 from mesh.training.learning.examples import example, read
 from mesh.training.learning.labels import IGNORED, labelled
-from mesh.training.learning.text import PackedRows, batches_of, make
+from mesh.training.learning.text import PackedRows, batches_of, make, unlearnt
 from mesh.training.options import TrainingOptions
 
 CHATML = (
@@ -137,6 +137,9 @@ def test_rows_are_read_however_their_file_was_saved(tmp_path, name, content):
         ("a.json", b'[{"text": "a"}, {"chosen": "b"}]', r"a.json, row 2 has neither .* \(it has chosen\)"),
         ("a.jsonl", b'{"messages": [{"role": "user", "content": [{"image": 1}]}]}', "a.jsonl:1: only text is learnt"),
         ("a.csv", b"text\none, two", "a.csv:2 has more cells than the header"),
+        ("a.csv", b"text,text\none,two", 'a.csv has two columns "text"'),
+        ("a.csv", b"id,body\n1,one\n2,text\n3,three", "a.csv:3 looks like the header"),
+        ("a.json", b'{"data": ["a"], "train": ["b"]}', 'has rows under "data" and under "train"'),
         ("a.txt", "a\nZürich".encode("cp1252"), "a.txt is not text in UTF-8 .* line 2"),
         ("a.parquet", b"PAR1", "a.parquet is no text, JSON or CSV"),
     ],
@@ -221,9 +224,44 @@ def test_an_answer_that_is_no_text_is_named():
         ({"question": "q", "choices": ["x", "y"], "answer": 1}, ['"choices"']),
         ({"system": "be kind", "prompt": "q", "completion": "a"}, ['"system"']),
         ({"instruction": "q", "input": "", "output": "a", "text": "### q ### a", "id": 7}, []),
+        ({"text": "summary", "messages": [{"role": "user", "content": "hello"}]}, ['"messages"']),
+        ({"prompt": "q", "completion": "a", "history": [["x", "y"]]}, ['"history"']),
+        ({"prompt": "q", "completion": "", "response": "a"}, ['"response"']),
     ],
 )
-def test_fields_that_are_not_learnt_are_named_once(tmp_path, caplog, row, unused):
+def test_a_row_with_fields_that_would_not_be_learnt_is_refused(tmp_path, row, unused):
     (tmp_path / "a.json").write_text(json.dumps([row, row]))
-    assert len(read(str(tmp_path / "a.json"))) == 2
-    assert re.findall("learnt without (.*): ", caplog.text) == unused
+    if not unused:
+        assert len(read(str(tmp_path / "a.json"))) == 2
+    for fields in unused:
+        with pytest.raises(RequestError, match=f"row 1 would be learnt without {fields}: "):
+            read(str(tmp_path / "a.json"))
+
+
+@pytest.mark.parametrize(
+    ("row", "dropped"),
+    [
+        ([{"role": "system", "content": "be kind"}, *CHAT], 'turn 1, of the role "system"'),
+        ([CHAT[0], {**CHAT[1], "tool_calls": [{"name": "look_up"}]}], "a tool call of turn 2"),
+        ({"messages": CHAT, "tools": [{"name": "look_up"}]}, "the tools"),
+    ],
+)
+def test_a_conversation_of_which_the_template_drops_a_part_is_refused(row, dropped):
+    used = tokenizer("{% for m in messages if m.role != 'system' %}{{ m.content | tojson }}{% endfor %}")
+    with pytest.raises(RequestError, match=f"it leaves out {dropped}"):
+        seen(row, used)
+    assert seen([{"role": "user", "content": 'quoted "\n'}], used)
+
+
+@pytest.mark.parametrize("kind", [list, iter])
+def test_one_pass_has_every_token_also_of_a_last_short_batch(kind):
+    texts = [*(f"{number:02}" for number in range(7)), "z"]
+    batches, _ = batches_of(kind(texts), tokenizer(), TrainingOptions(1, context=4, batch=3))
+    assert sum(int((batch["labels"] != IGNORED).sum()) for batch in batches) == 7 * 4 + 3
+
+
+def test_examples_that_are_cut_and_data_that_the_steps_do_not_reach_are_told():
+    options = TrainingOptions(1, steps=2, context=4, batch=1)
+    batches, _ = batches_of([{"prompt": "p", "completion": "abcdefghi"}, "a long text"], tokenizer(), options)
+    cut, short = unlearnt(batches, options, "a")
+    assert "1 examples have more than 4 tokens" in cut and "the rounds have only 2 steps" in short

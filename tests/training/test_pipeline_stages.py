@@ -15,7 +15,7 @@ from mesh.training import checkpoint
 from mesh.training.learning import program
 from mesh.training.learning.learner import TorchLearner
 from mesh.training.messages import Broken
-from mesh.training.options import TrainingOptions
+from mesh.training.options import CLIP, TrainingOptions
 from mesh.training.part import TrainingAssignment
 from mesh.training.pipeline import merge
 from mesh.training.pipeline.loop import load_stage
@@ -68,7 +68,7 @@ def assignment(model, folder, **options):
     data = folder / "rows.jsonl"
     data.write_text("\n".join(json.dumps({"prompt": text(), "completion": text()}) for _ in range(30)))
     return TrainingAssignment(
-        "", (1, "a"), "a", "job", "rows", "", str(data), {**OPTIONS, **options}, 1,
+        "", (1, "a"), "a", "job", "rows", "", str(data), {**OPTIONS, "clip": CLIP, **options}, 1,
         model=str(model), device="cpu", folder=str(folder),
     )  # fmt: skip
 

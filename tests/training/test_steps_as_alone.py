@@ -5,7 +5,10 @@ import torch
 
 from mesh.errors import RequestError
 from mesh.protocol.worker import ReportEvent
+from mesh.training.arithmetic.means import judge
 from mesh.training.daemon.owner.report import TrainingReport
+from mesh.training.daemon.owner.spec import TrainingSpec
+from mesh.training.options import TrainingOptions
 from tests.support.training.learners import learner
 from tests.support.training.loops import finished
 
@@ -67,12 +70,39 @@ def alone(scheduler, steps):
 def test_a_schedule_is_that_of_an_ordinary_loop_also_over_a_resume(begin, scheduler, lines):
     text = program(*lines).replace("SCHEDULER", scheduler)
     for rounds in (6, 12):
-        site = begin(text, strategy="data_parallel", steps=1, rounds=rounds, clip=0)
+        site = begin(text, strategy="data_parallel", steps=1, rounds=rounds)
         site.until(finished)
         found = site.loop._learner
         rate = found._optimiser.param_groups[0]["lr"]
         assert (found.module.weight.item(), rate) == pytest.approx(alone(scheduler, rounds))
         assert not found.warnings
+
+
+@pytest.mark.parametrize("strategy", ["data_parallel", "diloco", "streaming"])
+def test_by_default_one_site_ends_with_the_weights_of_an_ordinary_loop(begin, strategy):
+    text = program(
+        "module.unused = nn.Parameter(torch.ones(1))",
+        "groups = [{'params': [module.weight]}, {'params': [module.unused], 'weight_decay': 0.1}]",
+        "return module, [torch.tensor([300.0])], torch.optim.SGD(groups, lr=0.01)",
+    )
+    asked = {"name": "t.py", "function": "make", "data": {"a": ""}}
+    spec = TrainingSpec.parse(b"", asked | {"options": {"strategy": strategy, "rounds": 5, "steps": 9}}, trusted=True)
+    site = begin(text, **spec.options.to_dict())
+    site.until(finished)
+    module = site.loop._learner.module
+    assert (module.weight.item(), module.unused.item()) == (pytest.approx(300 * (1 - 0.98**45), rel=1e-5), 1)
+
+
+def test_only_the_steps_that_isthmus_makes_and_those_with_noise_are_clipped_by_default():
+    asked = [({}, False), ({}, True), ({"noise": 1}, False), ({"clip": 0}, True)]
+    assert [TrainingOptions.parse({"rounds": 1, **more}, tunes_model=tunes).clip for more, tunes in asked] == [
+        0,
+        1,
+        1,
+        0,
+    ]
+    verdict = judge([1, 1, 1], [1.0, 1.0, 300.0], clips=False)
+    assert verdict.weights == (1 / 3,) * 3 and list(verdict.blamed) == [2]
 
 
 def test_a_schedule_ends_where_it_ends_and_a_site_that_joins_catches_up():

@@ -37,7 +37,7 @@ class Letters:
 
 def test_texts_are_cut_into_rows_behind_each_other_and_may_be_endless():
     rows = list(PackedRows(["abc", "defg", "h"], Letters(), 4))
-    assert [bytes(row["input_ids"].tolist()) for row in rows] == [b"abc\0", b"defg"]
+    assert [bytes(row["input_ids"].tolist()) for row in rows] == [b"abc\0", b"defg", b"\0h\0\0"]
     endless = PackedRows((letter * 3 for letter in itertools.cycle("ab")), Letters(), 4)
     batch = next(iter(endless.batches(2)))
     assert batch["labels"].tolist() == [[97, 97, 97, 0], [98, 98, 98, 0]]

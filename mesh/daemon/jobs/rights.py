@@ -16,8 +16,8 @@ Terms:
 Rules:
 
 1. Stop and grant. Only the submitter and administrators may end a job or a training, grant it, publish its result or
-   raise a request's priority, because these affect all its users. In the same way a request, a task or a published name
-   belongs to its user and to administrators.
+   raise a request's priority, because these affect all its users. In the same way a request, a task, a published name
+   and a training's checkpoint belong to their user and to administrators.
 2. Use. The submitter, administrators and the users whom a submission or a grant names may use a job. While the cluster
    is open, all accounts may also use a job that an account has submitted without naming anybody. A later grant takes
    nobody's access away. A model that a request has loaded is for all who could have loaded it at that peer, until a
@@ -112,6 +112,10 @@ class User:
     def may_order_transfers(self) -> bool:
         """Whether the call may have a task's object sent to an address that it names."""
         return self.administrator or bool(self.through)
+
+    def administers(self, site: str) -> bool:
+        """Whether the user is an administrator at a site that stores its work. An account is one only at its own."""
+        return self.administrator and (self.name == LOCAL + site or not self.name.startswith(LOCAL))
 
     def acts_for(self, name: str) -> bool:
         """Whether the user may see and end the work of the user with this name."""

@@ -89,7 +89,9 @@ def slowness(job: OwnedJob) -> str:
     return slowest.line if job.wanted.rebalance else f"{slowest.line}; rebalance=false keeps the job there"
 
 
-def described(coordinator: Workload, snapshot: Snapshot, wall: Callable[[], float] = time.time) -> str:
+def described(
+    coordinator: Workload, snapshot: Snapshot, wall: Callable[[], float] = time.time, *, advises: bool = True
+) -> str:
     """A job's plan, settings and statistics as JSON. `at` is when the tokens were counted, in seconds of any clock."""
     job = coordinator.job
     excluded, used = left_out(snapshot, job.wanted), job.held_bytes
@@ -97,7 +99,7 @@ def described(coordinator: Workload, snapshot: Snapshot, wall: Callable[[], floa
         "at": trio.current_time(),
         "serving": serving(coordinator),
         "requests": requests(coordinator, wall),
-        "advice": advice(job),
+        "advice": advice(job) if advises else None,
         **({} if job.held else {"ends_in_s": ends_in_s(coordinator)}),
         **progress(job),
         **({"slow": line} if (line := slowness(job)) else {}),

@@ -82,7 +82,7 @@ class Workload(ABC):
         """The model that the job serves; None until it has been inspected, and for a job that serves none."""
         return None
 
-    async def publish(self, name: str, user: str) -> dict[str, Any]:
+    async def publish(self, name: str, user: User) -> dict[str, Any]:
         """Turn the job's result into a model called `name`, and describe that. Raises MeshError."""
         raise RequestError(f"job {self.job.id} is no training: it serves a model that is there already")
 

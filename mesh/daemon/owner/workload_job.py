@@ -12,10 +12,12 @@ from mesh.wire.v1 import mesh_pb2
 
 @dataclass(eq=False)
 class WorkloadJob(OwnedJob):
-    """A job of the kind `workload`. The core keeps and replicates its fields, and only that workload reads them."""
+    """A job of the kind `workload`. The core keeps and replicates it, and only that workload reads its fields."""
 
     #: Its specification.
     work: bytes = field(default=b"", repr=False)
+    #: The user's program, if it is kept out of `work`. Successors do not get it.
+    program: str = field(default="", repr=False)
     #: The bytes of memory of each worker, by `site/device`.
     workers: dict[str, int] = field(default_factory=dict)
     #: Its progress, for its user.

@@ -234,6 +234,19 @@ class AnyJob:
                 return self.for_client(status_from_gossip(job, owner, entry), entry)
         return None
 
+    def shown_to(self, caller: Caller, status: mesh_pb2.JobStatus) -> mesh_pb2.JobStatus:
+        """Return a job's status as the caller may see it."""
+        if self._is_discreet(status.job, caller):
+            status.report_json = status.recoveries_json = status.recovering_from = status.waiting_for = ""
+            status.error = status.error and f"only {status.submitter} and administrators may see why"
+        return status
+
+    def _is_discreet(self, job: str, caller: Caller) -> bool:
+        """Whether a job of this peer is another user's training, whose report and errors may quote its data."""
+        if job not in self._registry or not (found := self._registry.get(job).job).workload:
+            return False
+        return not found.rights.may_use(user_of(caller, self._view.site), is_open=False)
+
     def for_client(self, status: mesh_pb2.JobStatus, entry: PublishedJob | None = None) -> mesh_pb2.JobStatus:
         """Add `prompt_peers` to the status of a job whose constraints keep its prompts from some sites.
 
@@ -326,14 +339,15 @@ class AnyJob:
             async for status in statuses:
                 if owner is None and request.job not in self._registry:
                     raise JobMoved(f"job {request.job} has another owner now")
-                yield self.for_client(status) if owner is None else status
+                yield self.shown_to(caller, self.for_client(status)) if owner is None else status
 
     async def describe(self, request: mesh_pb2.JobRef, caller: Caller, credential: str) -> mesh_pb2.Document:
         """Fetch a job's plan and serving statistics from its owner. See `mesh.daemon.owner.figures`."""
 
         async def call(owner: Connection | None) -> mesh_pb2.Document:
             if owner is None:
-                return mesh_pb2.Document(json=described(self._registry.get(request.job), self._view.recent()))
+                found, advises = self._registry.get(request.job), not self._is_discreet(request.job, caller)
+                return mesh_pb2.Document(json=described(found, self._view.recent(), advises=advises))
             reply: mesh_pb2.Document = await unary(owner, owner.stub.Describe, request, "describe a job", PLAN_S)
             return reply
 
@@ -373,7 +387,7 @@ class AnyJob:
         user = user_of(caller, self._view.site)
         training = self._registry.get(request.job)
         training.job.rights.check_own(request.job, user, "publish")
-        return mesh_pb2.Document(json=json.dumps(await training.publish(request.name, user.name)))
+        return mesh_pb2.Document(json=json.dumps(await training.publish(request.name, user)))
 
     async def generate(
         self, request: mesh_pb2.GenerateRequest, caller: Caller, credential: str, *, may_switch: bool = False

@@ -329,15 +329,16 @@ class MeshServicer:
 
     async def Jobs(self, request: mesh_pb2.JobsRequest, context: CallContext) -> mesh_pb2.JobsReply:
         """List the jobs: this peer's own in full detail, and those of other peers as gossip describes them."""
-        name_route = None
+        name_route, caller = None, self._caller(context.invocation_metadata())
         if request.name:
             name_route = mesh_pb2.NameRoute()
             with suppress(MeshError):  # the client may still mean a training, or a job that has ended
-                route = await self.route(request.name, self._caller(context.invocation_metadata()))
+                route = await self.route(request.name, caller)
                 name_route = mesh_pb2.NameRoute(
                     name=route.name, jobs=[job.job for job in preferred(route)], tie=tie(route)
                 )
-        return mesh_pb2.JobsReply(jobs=self.statuses(), peers=self._view.others(), route=name_route)
+        jobs = [self._jobs.shown_to(caller, status) for status in self.statuses()]
+        return mesh_pb2.JobsReply(jobs=jobs, peers=self._view.others(), route=name_route)
 
     async def route(self, name: str, caller: Caller) -> Route:
         """Decide where the caller's requests for a model's name go. Raises the errors of `ModelIndex.route`."""

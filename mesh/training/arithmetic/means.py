@@ -14,6 +14,8 @@ import numpy as np
 
 from mesh.training.arithmetic.codes import Vector
 
+#: Stands for the gradient of a parameter that a step did not use. A sum is -0 only if all its terms are.
+NO_GRADIENT: Final = -0.0
 #: An update is clipped to this multiple of the median norm per token.
 MOST_LENGTHS: Final = 10.0
 #: A site is reported as an outlier if more than this fraction of its coordinates is trimmed.
@@ -24,17 +26,20 @@ class AggregationWeights(NamedTuple):
     """The weight of each site's update in a round's mean."""
 
     weights: tuple[float, ...]
-    #: The reason for each update that was clipped or dropped, by the site's index.
+    #: The reason for each update that was oversized or dropped, by the site's index.
     blamed: dict[int, str]
     #: The round's median norm per token.
     usual: float
 
 
-def judge(tokens: Sequence[int], lengths: Sequence[float], usual: float = 0.0) -> AggregationWeights:
+def judge(
+    tokens: Sequence[int], lengths: Sequence[float], usual: float = 0.0, *, clips: bool = True
+) -> AggregationWeights:
     """Weight the sites' updates by their tokens, clipping oversized updates and dropping non-finite ones.
 
     `lengths` are the updates' 2-norms. `usual` is the previous median norm per token, or 0 if unknown. It counts as one
-    more site in the median, because two sites alone cannot show which of them is wrong.
+    more site in the median, because two sites alone cannot show which of them is wrong. Without `clips`, an oversized
+    update is only blamed.
     """
     rates = [length / max(1, count) for length, count in zip(lengths, tokens, strict=True)]
     sound = [rate for rate in rates if math.isfinite(rate)]
@@ -50,7 +55,7 @@ def judge(tokens: Sequence[int], lengths: Sequence[float], usual: float = 0.0) -
         share = count / max(1, total)
         if rate > most > 0:
             blamed[place] = f"sent a change {rate / most * MOST_LENGTHS:.0f} times as long as usual"
-            share *= most / rate
+            share *= most / rate if clips else 1.0
         weights.append(share)
     counted = [min(rate, most) for rate in sound]
     return AggregationWeights(tuple(weights), blamed, median(counted) if counted else usual)
@@ -64,7 +69,7 @@ def length(values: Vector) -> float:
 
 def weighted_mean(changes: Sequence[Vector], weights: Sequence[float]) -> Vector:
     """Return the sum of the sites' model updates, each multiplied by its weight."""
-    mean = np.zeros_like(changes[0])
+    mean = np.full_like(changes[0], NO_GRADIENT)
     for change, weight in zip(changes, weights, strict=True):
         if weight:  # skip dropped sites, since 0 * NaN is NaN
             mean += change * np.float32(weight)

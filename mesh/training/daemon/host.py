@@ -13,6 +13,7 @@ from mesh.protocol.worker import FetchEvent
 from mesh.training.daemon.joiners import Joiners, StateTransfer
 from mesh.training.daemon.loading import TrainingLoader
 from mesh.training.daemon.policy import TRAINER, Trainings
+from mesh.training.daemon.programs import with_program
 from mesh.training.daemon.publishing import publish
 from mesh.training.daemon.ranks import TrainingRanks
 from mesh.wire.v1 import peer_pb2
@@ -42,6 +43,7 @@ class TrainingHost:
     ) -> LoadedShard:
         """Start a training's worker: a stage of a pipeline, a rank on each of several devices, or a whole replica."""
         part = self._trainings.read(request, job.name, job.epoch, self._slots.devices.of(request.device))
+        part = with_program(part)
         if part.stage:
             async with reserve(request.device, part.memory_bytes):
                 return await self._loader.load_stage(part, request, progress)
@@ -59,7 +61,7 @@ class TrainingHost:
         local = next(iter(self._slots.devices), None)
         if local is None:
             raise PeerUnreachable(f"{self._trainings.site} has no devices now: its nodes are not there")
-        part = self._trainings.read(request.training, "", (0, ""), local)
+        part = with_program(self._trainings.read(request.training, "", (0, ""), local))
         if self._weights is None:
             raise RequestError("this peer keeps no models")
         async with self._loader.with_model(part, request.training.weights, unheard) as complete:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from mesh.common.codec import decode
+from mesh.daemon.jobs.rights import User
 from mesh.devices.local import LocalDevice
 from mesh.errors import NotAllowed, RequestError
 from mesh.processes.interpreter import python_module
@@ -33,6 +34,8 @@ class Trainings:
     policy: str
     #: Where checkpoints are stored.
     folder: Path
+    #: Without identities all peers are on this machine, and their accounts are one person.
+    has_identity: bool = True
 
     def read(
         self, request: peer_pb2.PrepareRequest, job: str, epoch: tuple[int, str], local: LocalDevice
@@ -53,7 +56,9 @@ class Trainings:
         if self.policy == "trusted" and not part.trusted:
             raise NotAllowed(f'{self.site} trains for administrators only: its operator has to set training = "on"')
         here = replace(part, device=local.torch_device, threads=local.threads, folder=str(self.folder))
-        return replace(here, program=program, model="")
+        user = User(part.user, part.administrator)
+        administrator = user.administers(self.site) if self.has_identity else user.administrator
+        return replace(here, program=program, model="", administrator=administrator)
 
 
 def folder_of(folder: Path, training: str) -> Path:

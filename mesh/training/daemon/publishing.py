@@ -18,7 +18,7 @@ from mesh.models.files import PEFT_CONFIG
 from mesh.processes.forking import RunProcess, run_process
 from mesh.processes.interpreter import python_module
 from mesh.processes.replies import NoReply, reply_of
-from mesh.training.checkpoint import CHECKPOINT
+from mesh.training.access import checkpoint_of
 from mesh.training.part import ADAPTER, TrainingAssignment
 from mesh.weights.locate import shown
 from mesh.wire.v1 import peer_pb2
@@ -38,7 +38,7 @@ async def publish(
     Raises ModelMissing if this site has no checkpoint, or the error that the training program caused.
     """
     published = weights.published
-    published.check(request.name, request.user, administrator=part.trusted)
+    published.check(request.name, request.user, administrator=part.administrator)
     try:
         published.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=published.folder, prefix=".") as scratch:
@@ -60,7 +60,7 @@ async def _publish_adapter(
     """Publish the LoRA adapter in `folder`, if there is one and its name is free. Returns its root hash, or nothing."""
     name, offer = request.name + PUBLISHED_SUFFIX, request.training.weights
     try:
-        weights.published.check(name, request.user, administrator=part.trusted)
+        weights.published.check(name, request.user, administrator=part.administrator)
     except MeshError:
         return b""
     if not await trio.to_thread.run_sync(_name_base, folder, WeightsOffer.read(offer).name if offer else ""):
@@ -80,10 +80,10 @@ def _name_base(folder: Path, base: str) -> bool:
 def _write(part: TrainingAssignment, folder: Path) -> None:
     """Write the training assignment into `folder`, as input for the subprocess that builds a model from the checkpoint.
 
-    Raises ModelMissing if there is no checkpoint.
+    Raises ModelMissing if there is no checkpoint that the user may open.
     """
-    if not Path(part.folder, part.training, CHECKPOINT).is_file():
-        raise ModelMissing(f"{part.site} has no checkpoint of the training {part.training}")
+    if checkpoint_of(part, part.training) is None:
+        raise ModelMissing(f"{part.site} has no checkpoint of the training {part.training} that is yours")
     (folder / "part").write_bytes(encode(part.to_dict()))
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import csv
 import io
 import json
-import logging
 import math
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -15,8 +14,6 @@ from typing import Any, Final, NamedTuple
 
 from mesh.common.user_text import EncodingError, decode, decompressed, extension
 from mesh.errors import RequestError
-
-logger = logging.getLogger(__name__)
 
 _JSON: Final = (".json", ".jsonl", ".ndjson", ".jsonlines")
 _TABLES: Final = (".csv", ".tsv")
@@ -82,7 +79,7 @@ def read(data: str) -> list[Example]:
     if text.lstrip().startswith(("{", "[")):
         try:
             rows = list(_json_rows(text, data))
-            are_rows = bool(_examples(row for row in rows[:1] if isinstance(row[1], Mapping)))
+            are_rows = any(_example(row, place) for place, row in rows[:1] if isinstance(row, Mapping))
         except RequestError:  # a text that only begins like JSON
             are_rows = False
         if are_rows:
@@ -91,16 +88,7 @@ def read(data: str) -> list[Example]:
 
 
 def _examples(rows: Iterable[tuple[str, Any]]) -> list[Example]:
-    examples: list[Example] = []
-    warned: set[str] = set()
-    for place, row in rows:
-        if found := example(row, place):
-            examples.append(found)
-            if unused := _unused(row, found) - warned:
-                warned |= unused
-                fields = ", ".join(f'"{key}"' for key in sorted(unused))
-                logger.warning('%s and rows like it are learnt without %s: write them as "messages"', place, fields)
-    return examples
+    return [found for place, row in rows if (found := example(row, place))]
 
 
 def _unused(row: Any, found: Example) -> set[str]:
@@ -111,11 +99,22 @@ def _unused(row: Any, found: Example) -> set[str]:
         texts = [str(message["content"]) for message in found]
     else:
         texts = [found] if isinstance(found, str) else list(found)
-    fields = (*_QUESTIONS, *_ANSWERS, "system", "context")
-    given = {key: str(value).strip() for key, value in row.items() if key.lower() in fields and _is_scalar(value)}
-    lists = {key: row[key] for key in row if key.lower() in ("choices", "options") and _is_list(row[key])}
-    given |= {key: str(items[-1]) for key, items in lists.items() if items}
-    return {key for key, value in given.items() if not any(value in text for text in texts)}
+    # A question without an answer has nothing to learn.
+    fields = (*_QUESTIONS, *_ANSWERS, "system", "context") if found else _ANSWERS
+    row = {str(key).lower(): value for key, value in row.items()}
+    given = {key: row[key] for key in fields if _is_scalar(row.get(key))}
+    lists = ("choices", "options", "history", *_TURNS) if found else ()
+    given |= {key: last for key in lists if _is_list(row.get(key)) and (last := _last_text(row[key]))}
+    return {key for key, value in given.items() if not any(str(value).strip() in text for text in texts)}
+
+
+def _last_text(value: Any) -> str:
+    """The last text in a list of choices, pairs or messages; empty if it has none."""
+    while _is_list(value) and value:
+        value = value[-1]
+    if isinstance(value, Mapping):
+        value = value.get("content", value.get("value", value.get("text")))
+    return str(value) if _is_scalar(value) else ""
 
 
 def _json_rows(text: str, name: str) -> Iterator[tuple[str, Any]]:
@@ -137,7 +136,10 @@ def _json_rows(text: str, name: str) -> Iterator[tuple[str, Any]]:
         line, at = line + text.count("\n", at, end), end
     whole = values[0][1] if len(values) == 1 else None
     if isinstance(whole, Mapping) and not {"text", *_TURNS} & whole.keys():
-        whole = next((whole[key] for key in ("data", "train", "rows") if key in whole), None)
+        keys = [key for key in ("data", "train", "rows") if _is_list(whole.get(key))]
+        if len(keys) > 1:
+            raise RequestError(f'{name} has rows under "{keys[0]}" and under "{keys[1]}": join them')
+        whole = whole[keys[0]] if keys else None
     if isinstance(whole, list) and not (whole and _is_message(whole[0])):
         values = [(f"{name}, row {number}", row) for number, row in enumerate(whole, 1)]
     yield from values
@@ -149,6 +151,9 @@ def _table_rows(text: str, name: str) -> Iterator[tuple[str, Any]]:
     above = next((at for at, line in enumerate(lines) if _COLUMN.search(line)), 0)
     header, usual = lines[above], "\t" if extension(name) == ".tsv" else ","
     separator = max((usual, "\t", ";", ","), key=header.count)
+    titles = [line.split(separator) for line in lines[:above]]
+    if any(all(map(str.strip, cells)) and len(cells) > header.count(separator) > 0 for cells in titles):
+        raise RequestError(f"{name}:{above + 1} looks like the header, and there are rows above it: move it to the top")
     csv.field_size_limit(max(csv.field_size_limit(), len(text)))
     file = io.StringIO("\n" * above + text.split("\n", above)[-1])
     # Most programs write tabs between cells and quote nothing, so a cell may begin with a quotation.
@@ -162,6 +167,9 @@ def _table_rows(text: str, name: str) -> Iterator[tuple[str, Any]]:
     )
     try:
         columns = [column.strip().lower() for column in next(filter(None, reader), ())]
+        for column in ("text", *_TURNS, *_QUESTIONS, *_ANSWERS):
+            if columns.count(column) > 1:
+                raise RequestError(f'{name} has two columns "{column}": join them')
         for cells in reader:
             place = f"{name}:{reader.line_num}"
             if any(cell.strip() for cell in cells[len(columns) :]):
@@ -194,6 +202,9 @@ def example(row: Any, place: str) -> Example:
     except UnicodeEncodeError as error:
         half = error.object[error.start]
         raise RequestError(f"{place} has half a character, the surrogate {half!a}: mend or remove it") from None
+    if unused := _unused(row, found):
+        fields = ", ".join(f'"{key}"' for key in sorted(unused))
+        raise RequestError(f'{place} would be learnt without {fields}: remove that, or write the row as "messages"')
     return found
 
 
@@ -291,7 +302,7 @@ def _parsed(value: Any, place: str) -> Any:
 
 
 def _is_scalar(value: Any) -> bool:
-    return type(value) in (str, int, float)
+    return type(value) in (str, int) or (type(value) is float and not math.isnan(value))
 
 
 def _is_list(value: Any) -> bool:

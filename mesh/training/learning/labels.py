@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from mesh.errors import RequestError
@@ -62,6 +62,7 @@ def _of_conversation(turns: Conversation, tokenizer: Any, answers_only: bool) ->
         except TypeError:  # DeepSeek's templates take the arguments of a call as a text
             turns = Conversation(map(_with_arguments_as_text, turns), turns.variables, turns.place)
             rendering = _Rendering(turns, tokenizer)
+        rendering.check_whole()
         if not answers or not answers_only:
             return rendering.ids, [True] * len(rendering.ids)
         if _MARKS_ANSWERS.search(tokenizer.get_chat_template(tools=turns.variables.get("tools"))):
@@ -98,6 +99,23 @@ class _Rendering:
             list(turns), tokenize=False, **{**self._turns.variables, "add_generation_prompt": prompt}
         )
         return text
+
+    def check_whole(self) -> None:
+        """Raise ValueError if the template drops a turn, a tool call or the tools, as many do without an error."""
+        turns, text = self._turns, self._text
+        for at, turn in enumerate(turns):
+            # A template may also quote a text, or strip its reasoning. Then another text still makes a difference.
+            is_shown = str(turn["content"]).strip() in text
+            if (
+                not is_shown
+                and self._render([*turns[:at], {**turn, "content": _PLACEHOLDER}, *turns[at + 1 :]]) == text
+            ):
+                raise ValueError(f'it leaves out turn {at + 1}, of the role "{turn["role"]}"')
+            if any(str(call["function"].get("name", "")) not in text for call in turn.get("tool_calls", ())):
+                raise ValueError(f"it leaves out a tool call of turn {at + 1}")
+        for tool in turns.variables.get("tools") or ():
+            if isinstance(tool, Mapping) and str(tool.get("function", tool).get("name", "")) not in text:
+                raise ValueError("it leaves out the tools")
 
     def mask(self, answers: Sequence[int]) -> list[bool]:
         """Return a loss mask with one flag per token: True within the chat messages whose indices are in `answers`."""

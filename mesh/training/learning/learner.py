@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from mesh.errors import EMPTY_DATA, RequestError
 from mesh.training.arithmetic.codes import Vector
+from mesh.training.arithmetic.means import NO_GRADIENT
 from mesh.training.checkpoint import Buffers, Optimiser
 from mesh.training.learning.labels import IGNORED
 from mesh.training.learning.modes import start_training
@@ -26,6 +27,7 @@ from mesh.training.part import NO_BATCH
 
 #: A training has diverged after this many consecutive batches with a non-finite loss or gradient. Fewer are skipped.
 MOST_UNSOUND: Final = 10
+SKIPPED: Final = "batches without a finite loss or gradient were skipped"
 #: How many batches are kept from a held-out iterable without a length, which may be endless.
 MOST_HELD_OUT: Final = 100
 
@@ -88,6 +90,7 @@ class TorchLearner:
         self._tried: list[Any] | None = None
         self._given = _settings(optimiser)
         self._private = PrivateSteps(module, batches, optimiser, clip=clip, noise=noise) if noise else None
+        self.batches = batches
         self._batches = self._private or batches
         self._iterator: Iterator[Any] = iter(self._batches)
         self._device = device
@@ -116,6 +119,8 @@ class TorchLearner:
                 if alone:
                     self._step(norm)
                 return tokens, mean_loss
+            if (skipped := f"{self._name}: {SKIPPED}") not in self.warnings:
+                self.warnings.append(skipped)
         raise RequestError(
             f"{self._name}: {MOST_UNSOUND} batches in a row had no finite loss and gradient: the training has diverged "
             f"(try a lower learning rate), or the data is damaged"
@@ -256,8 +261,10 @@ class TorchLearner:
         return self._flat(lambda each: each.detach())
 
     def gradient(self) -> Vector:
-        """Return the last batch's gradient as a flat vector."""
-        return self._flat(lambda each: torch.zeros_like(each) if each.grad is None else each.grad.to_dense())
+        """Return the last batch's gradient as a flat vector, with `NO_GRADIENT` for the parameters that have none."""
+        return self._flat(  # adding 0 turns a computed -0 into 0
+            lambda each: torch.full_like(each, NO_GRADIENT) if each.grad is None else each.grad.to_dense() + 0.0
+        )
 
     def _flat(self, of: Callable[[torch.nn.Parameter], torch.Tensor]) -> Vector:
         whole = torch.empty(sum(_real(each).numel() for each in self._trained.values()))
@@ -276,11 +283,19 @@ class TorchLearner:
 
     def descend(self, gradient: Vector) -> None:
         """Take an optimiser step with this flat gradient."""
-        for each, value in self._cut(gradient):
+        parts = list(self._cut(gradient))
+        for (each, value), is_unused in zip(parts, self._unused([value for _, value in parts]), strict=True):
+            if is_unused:  # an optimiser leaves it alone then, without decay or momentum
+                each.grad = None
+                continue
             sparse = each.grad is not None and each.grad.is_sparse  # SparseAdam takes no other
             dense = value.to(each.device, each.dtype)
             each.grad = dense.to_sparse(1) if sparse else dense
         self._step(self._norm())
+
+    def _unused(self, gradients: Sequence[torch.Tensor]) -> list[bool]:
+        """Say of each parameter's gradient whether it is all `NO_GRADIENT`."""
+        return [not each.any() and bool(each.signbit().all()) for each in map(_real, gradients)]
 
     def _cut(self, vector: Vector) -> Iterator[tuple[torch.nn.Parameter, torch.Tensor]]:
         whole, at = torch.from_numpy(np.require(vector, requirements="W")), 0

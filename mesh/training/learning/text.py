@@ -82,12 +82,14 @@ def batches_of(
             raise RequestError(f"held_out: {options.held_out} is empty")
         batches, held = rows_of(texts).batches(options.batch), rows_of(examples).all()
     elif isinstance(texts, Sized):
-        rows = rows_of(texts).all()
+        rows = (packed := rows_of(texts)).all()
         # Evenly spaced, because files are often sorted, and the same rows at every resume. A single row is trained on.
         count = min(max(1, round(options.held_out * len(rows))), len(rows) - 1)
         chosen = {(2 * at + 1) * len(rows) // (2 * count) for at in range(count)}
         held = [rows[at] for at in sorted(chosen)]
-        batches = _shuffled([row for at, row in enumerate(rows) if at not in chosen], options.batch)
+        batches = ShuffledBatches(
+            [row for at, row in enumerate(rows) if at not in chosen], options.batch, packed.too_long
+        )
     else:
         raise RequestError("held_out: a share needs a list of texts, not a stream: name a file instead")
     return batches, DataLoader(held, batch_size=options.batch)
@@ -117,31 +119,36 @@ class PackedRows(IterableDataset[Row]):
         self._tokenizer = tokenizer
         self._context = context
         self._answers_only = answers_only
+        #: How many conversations and completions of the last pass had more tokens than a row.
+        self.too_long = 0
 
     def batches(self, size: int) -> Iterable[Any]:
         """Batch the rows: reshuffled on each pass if `texts` is a collection, in order if it is a stream."""
-        return _shuffled(self.all(), size) if isinstance(self._texts, Sized) else DataLoader(self, batch_size=size)
+        if not isinstance(self._texts, Sized):
+            return DataLoader(self, batch_size=size)
+        rows = self.all()
+        return ShuffledBatches(rows, size, self.too_long)
 
     def __iter__(self) -> Iterator[Row]:
-        return (row for row in self._pieces() if len(row["input_ids"]) == self._context)
+        return (_padded(row, self._context) for row in self._pieces())
 
     def all(self) -> list[Row]:
         """Return all packed rows of a finite dataset, the last one padded. Raises RequestError if there are none."""
         rows = list(self._pieces())
         if not rows:
             raise RequestError(NO_TEXT, reason=EMPTY_DATA)
-        missing = len(rows[0]["input_ids"]) - len(rows[-1]["input_ids"])
-        # No token attends to those behind it, so the padding needs no mask.
-        rows[-1] = {key: pad(rows[-1][key], (0, missing), value=value) for key, value in _PADDING.items()}
+        rows[-1] = _padded(rows[-1], len(rows[0]["input_ids"]))
         return rows
 
     def _pieces(self) -> Iterator[Row]:
         """Yield the packed rows, of which the last may be shorter. Skips rows in which no token counts for the loss."""
         ids: list[int] = []
         labels: list[int] = []
+        self.too_long = 0
         for number, text in enumerate(self._texts, 1):
             if found := example(text, f"example {number}"):
                 more_ids, more_labels = labelled(found, self._tokenizer, answers_only=self._answers_only)
+                self.too_long += len(more_ids) > self._context and not isinstance(found, str)
                 ids += more_ids
                 labels += more_labels
             whole = len(ids) // self._context * self._context
@@ -157,5 +164,29 @@ def _row(ids: list[int], labels: list[int]) -> Iterator[Row]:
         yield {"input_ids": row, "labels": row if labels == ids else torch.tensor(labels)}
 
 
-def _shuffled(rows: list[Row], size: int) -> Iterable[Any]:
-    return DataLoader(rows, batch_size=min(size, len(rows)), shuffle=True, drop_last=True)  # type: ignore[arg-type]
+def _padded(row: Row, length: int) -> Row:
+    """Fill a row up to a length. No token attends to those behind it, so the padding needs no mask."""
+    return {key: pad(row[key], (0, length - len(row[key])), value=value) for key, value in _PADDING.items()}
+
+
+class ShuffledBatches(DataLoader[Row]):
+    """Batches of all rows, in a new order on each pass. `too_long` counts the examples that no row holds."""
+
+    def __init__(self, rows: list[Row], size: int, too_long: int) -> None:
+        super().__init__(rows, batch_size=min(size, len(rows)), shuffle=True)  # type: ignore[arg-type]
+        self.too_long = too_long
+
+
+def unlearnt(batches: Iterable[Any], options: TrainingOptions, site: str) -> list[str]:
+    """Say what the options cut off a site's texts. Empty for a stream, and for the batches of a user's program."""
+    if not isinstance(batches, ShuffledBatches):
+        return []
+    lines = []
+    if batches.too_long:
+        lines.append(
+            f"{site}: {batches.too_long} examples have more than {options.context} tokens, and are learnt in pieces: "
+            f"raise context"
+        )
+    if (steps := options.rounds * options.steps) < len(batches):
+        lines.append(f"{site}: its data makes {len(batches)} batches, and the rounds have only {steps} steps")
+    return lines

@@ -64,7 +64,7 @@ def check(adapters: Mapping[str, NDArray[Any]], layout: Layout) -> None:
             raise ValueError(f"{name!r:.200} is no adapter of this model")
 
 
-def write(path: Path, layout: Layout, state: PipelineState, *, steps: int, learning_rate: float) -> None:
+def write(path: Path, layout: Layout, state: PipelineState, *, steps: int, learning_rate: float, user: str) -> None:
     """Write a checkpoint of a training with `steps` steps a round. Raises OSError."""
     tally, adapters = state
     parameters = np.concatenate([adapters[name][0].reshape(-1) for name in layout])
@@ -84,8 +84,9 @@ def write(path: Path, layout: Layout, state: PipelineState, *, steps: int, learn
     }
     optimiser = Optimiser(tensors, {"state": {}, "groups": [{"lr": learning_rate}]})
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    whole = CheckpointState(parameters, np.zeros_like(parameters), about, optimiser)
     with replacing(path) as file:
-        checkpoint.write(file, layout, CheckpointState(parameters, np.zeros_like(parameters), about, optimiser))
+        checkpoint.write(file, layout, whole, user=user)
 
 
 def read(path: Path, layout: Layout, *, steps: int, seed: int) -> PipelineState:

@@ -2,15 +2,30 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 from collections.abc import Callable, Iterable, Iterator, Sized
 from typing import Any
 
 import torch
 
 from mesh.errors import EMPTY_DATA, RequestError
+from mesh.training.learning.examples import example
 from mesh.training.learning.text import Row, batches_of
 from mesh.training.options import TrainingOptions
-from mesh.training.part import NO_BATCH
+from mesh.training.part import NO_BATCH, NO_TEXT
+
+
+def digest_of(texts: Iterable[Any]) -> str:
+    """Return a digest of the examples, whatever their order; empty for a stream. Raises RequestError."""
+    if not isinstance(texts, Sized):
+        return ""
+    examples = filter(None, (example(text, f"example {number}") for number, text in enumerate(texts, 1)))
+    rows = (json.dumps([each, getattr(each, "variables", None)], sort_keys=True, default=str) for each in examples)
+    digests = sorted(hashlib.sha256(row.encode()).digest() for row in rows)
+    if not digests:
+        raise RequestError(NO_TEXT, reason=EMPTY_DATA)
+    return hashlib.sha256(b"".join(digests)).hexdigest()
 
 
 class RepeatableBatches:
@@ -27,7 +42,7 @@ class RepeatableBatches:
     def _open(self) -> None:
         texts = self._texts()
         self._is_stream = not isinstance(texts, Sized)
-        self._batches, self.held_out = batches_of(texts, self._tokenizer, self._options)
+        self.batches, self.held_out = batches_of(texts, self._tokenizer, self._options)
         self._iterator: Iterator[Row] = iter(())
         #: The last batch drawn, its position and its seed.
         self._batch: Row = {}
@@ -51,7 +66,7 @@ class RepeatableBatches:
         if batch is None:
             with torch.random.fork_rng(devices=[]):  # a DataLoader shuffles by torch's global generator
                 torch.default_generator.manual_seed(self._seed + self._position + 1)
-                self._iterator = iter(self._batches)
+                self._iterator = iter(self.batches)
                 batch = next(self._iterator, None)
         if batch is not None:
             return batch

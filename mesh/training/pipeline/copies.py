@@ -10,6 +10,7 @@ from typing import Any
 from safetensors.numpy import load, save
 
 from mesh.errors import RequestError
+from mesh.training.access import checkpoint_to_continue
 from mesh.training.checkpoint import CHECKPOINT
 from mesh.training.part import TrainingAssignment
 from mesh.training.pipeline import adapters
@@ -30,19 +31,18 @@ class CheckpointFiles:
 
     def newest(self) -> PipelineState | None:
         """Read the training's checkpoint, or else that of the training which it resumes. Raises RequestError."""
-        for training in filter(None, (self.part.training, self.part.resume)):
-            path = Path(self.part.folder, training, CHECKPOINT)
-            if path.exists():
-                try:
-                    return adapters.read(path, self.layers.layout, steps=self.steps, seed=self.seed)
-                except ValueError as error:
-                    raise RequestError(f"the checkpoint of {training} is {error}") from None
-        return None
+        if (path := checkpoint_to_continue(self.part)) is None:
+            return None
+        try:
+            return adapters.read(path, self.layers.layout, steps=self.steps, seed=self.seed)
+        except ValueError as error:
+            raise RequestError(f"the checkpoint of {path.parent.name} is {error}") from None
 
     def write(self, state: PipelineState) -> None:
         """Replace the training's checkpoint. Raises OSError."""
         path = Path(self.part.folder, self.part.training, CHECKPOINT)
-        adapters.write(path, self.layers.layout, state, steps=self.steps, learning_rate=self.layers.learning_rate)
+        layout, rate = self.layers.layout, self.layers.learning_rate
+        adapters.write(path, layout, state, steps=self.steps, learning_rate=rate, user=self.part.user)
 
 
 class AdapterCopies:

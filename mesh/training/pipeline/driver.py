@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from mesh.errors import RequestError
 from mesh.training.learning.labels import IGNORED
-from mesh.training.learning.learner import MOST_UNSOUND
+from mesh.training.learning.learner import MOST_UNSOUND, SKIPPED
 from mesh.training.learning.text import Row
 from mesh.training.loop import EVALUATION_SHARE
 from mesh.training.options import TrainingOptions
@@ -87,6 +87,7 @@ class PipelineDriver:
                     f"{MOST_UNSOUND} batches in a row had no finite loss and gradient: the training has diverged (try "
                     f"a lower learning rate), or the data is damaged"
                 )
+            self._report({"warnings": [SKIPPED]})
             return StepOrder(None)
         self._unsound = 0
         self._tally = tally._replace(

@@ -32,11 +32,12 @@ from mesh.protocol.worker import (
     StopGeneration,
 )
 from mesh.training.learning import program
+from mesh.training.learning.text import unlearnt
 from mesh.training.loop import PIECE_BYTES
 from mesh.training.messages import Broken, nonsense
 from mesh.training.options import TrainingOptions
 from mesh.training.part import TrainingAssignment
-from mesh.training.pipeline.batches import RepeatableBatches
+from mesh.training.pipeline.batches import RepeatableBatches, digest_of
 from mesh.training.pipeline.copies import CheckpointFiles
 from mesh.training.pipeline.layers import TrainedLayers
 from mesh.training.pipeline.messages import BULK_KINDS, StageMessage
@@ -60,6 +61,8 @@ class LoadedStage:
     options: TrainingOptions
     files: CheckpointFiles
     batches: RepeatableBatches | None
+    #: See `digest_of`. Empty unless the assignment asks for it.
+    digest: str = ""
 
 
 class PipelineLoop(EpochLoop):
@@ -116,7 +119,9 @@ class PipelineLoop(EpochLoop):
         newest, batches = loaded.files.newest(), loaded.batches
         is_short = batches is not None and batches.held_out is not None and next(iter(batches.held_out), None) is None
         warnings = ["no batch is held out, so there is no held-out loss: the data is too short"] if is_short else []
-        self._report({"loaded": {"step": 0 if newest is None else newest.tally.step, "warnings": warnings}})
+        warnings += unlearnt(batches.batches, loaded.options, part.site) if batches else ()
+        step = 0 if newest is None else newest.tally.step
+        self._report({"loaded": {"step": step, "warnings": warnings, "digest": loaded.digest}})
         return {"addresses": addresses, "held": []}
 
     def _end_epoch(self) -> None:
@@ -217,6 +222,8 @@ def _send(channel: Channel, message: StageMessage) -> None:
 def _loads_alike(before: TrainingAssignment, part: TrainingAssignment) -> bool:
     """Whether two assignments need the same layers and data, whatever the number of other stages."""
     same_layers = all(before.stage[key] == part.stage[key] for key in ("start", "end", "dtype"))
+    if before.compares_data and not part.compares_data:  # a later stage gets the data's name only to compare it
+        before = replace(before, compares_data=False, function=part.function, data=part.data, program=part.program)
     return same_layers and replace(before, stage=part.stage, memory_bytes=part.memory_bytes).same(part)
 
 
@@ -229,14 +236,15 @@ def load_stage(part: TrainingAssignment, position: StagePosition, progress: Call
         torch.set_num_threads(part.threads)
     options, seed = TrainingOptions.parse(part.options), zlib.crc32(part.training.encode())
     batches = None
-    if position.first:
-        try:
+    try:
+        digest = digest_of(program.texts_of(part)) if part.compares_data else ""
+        if position.first:
             tokenizer = AutoTokenizer.from_pretrained(part.model)
             batches = RepeatableBatches(partial(program.texts_of, part), tokenizer, options)
-        except MeshError:
-            raise
-        except Exception as error:
-            raise RequestError(program.explained(error, part.name)) from None
+    except MeshError:
+        raise
+    except Exception as error:
+        raise RequestError(program.explained(error, part.name)) from None
     layers = TrainedLayers(part.model, position, options, device=part.device, seed=seed, progress=progress)
     torch.seed()  # dropout must not repeat itself after each load
-    return LoadedStage(position, options, CheckpointFiles(part, layers, options.steps, seed), batches)
+    return LoadedStage(position, options, CheckpointFiles(part, layers, options.steps, seed), batches, digest)

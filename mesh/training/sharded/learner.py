@@ -6,7 +6,7 @@ import json
 import math
 import threading
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import IntEnum, auto
 from functools import partial
@@ -214,6 +214,9 @@ class ShardedLearner(TorchLearner):
         """Take an optimiser step on all ranks with this flat gradient."""
         with self._together(_Order.DESCEND):
             super().descend(self._ranks.scatter(gradient, list(self.layout.values())))
+
+    def _unused(self, gradients: Sequence[torch.Tensor]) -> list[bool]:
+        return [bool(each) for each in self._ranks.collect(*super()._unused(gradients)).all(0)]
 
     def write_buffers(self, buffers: Buffers) -> None:
         """Set the module's buffers at all ranks."""

@@ -34,10 +34,12 @@ class PipelineProof:
         self.options = {"rounds": steps, "steps": 1, "context": context, "batch": batch}
         self.file.write_text(PROGRAM.format(before_gate=gate_at * context * batch // TEXT_TOKENS))
 
-    def train(self, model, sites, peer, **options):
+    def train(self, model, site, peer, constraints, **options):
         self.options |= options
-        data = self.data = dict.fromkeys(sites, str(self.gate))
-        return mesh.train(f"{self.file}:texts", model=model, data=data, peer=peer, **self.options)
+        data = self.data = {site: str(self.gate)}
+        return mesh.train(
+            f"{self.file}:texts", model=model, data=data, peer=peer, constraints=constraints, **self.options
+        )
 
     def kill_middle_stage(self, job, fleet):
         """Kill a middle site after a copy, one without data if possible. Returns the last progress and it."""

@@ -15,6 +15,7 @@ import trio
 from mesh.common import codec
 from mesh.daemon.jobs.deadlines import CONNECT_DEADLINE_S
 from mesh.daemon.jobs.peers import ClusterView
+from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.deployment.deploy import ShardChannel, neighbours_of, on_all
 from mesh.daemon.owner.deployment.routes import Pair, Routes
 from mesh.daemon.owner.ring_state import wire_epoch
@@ -46,14 +47,24 @@ class TrainingMember(NamedTuple):
 
 
 def request_for(
-    job: WorkloadJob, spec: TrainingSpec, site: str, device: str, stage: StagePosition | None = None
+    job: WorkloadJob,
+    spec: TrainingSpec,
+    site: str,
+    device: str,
+    stage: StagePosition | None = None,
+    *,
+    compares_data: bool = False,
+    publisher: User | None = None,
 ) -> peer_pb2.PrepareRequest:
     """Build the Prepare request that loads a training job's worker at one site, or a `stage` of its pipeline.
 
-    Of a pipeline's sites only the first stage's gets the program and the data's name: both may give texts away.
+    Only those stages that read their site's data get the program and the data's name: both may give texts away.
     """
+    user, program = publisher or User(job.rights.submitter, spec.trusted), spec.program or job.program
     if spec.options.strategy == PIPELINE and not (stage and stage.first):
-        spec = replace(spec, program="", function="", data="", options=replace(spec.options, held_out=0.0))
+        spec = replace(spec, options=replace(spec.options, held_out=0.0))
+        if not compares_data:
+            spec, program = replace(spec, function="", data=""), ""
     part = TrainingAssignment(
         job="",
         epoch=job.epoch,
@@ -65,7 +76,11 @@ def request_for(
         options=replace(spec.options, devices=0).to_dict(),  # that option is the owner's
         memory_bytes=spec.memory_bytes,
         trusted=spec.trusted,
+        user=user.name,
+        administrator=user.administrator,
         resume=spec.resume,
+        is_program_kept=bool(spec.sites),
+        compares_data=compares_data,
         stage={} if stage is None else asdict(stage),
     )
     return peer_pb2.PrepareRequest(
@@ -74,7 +89,7 @@ def request_for(
         device=device,
         assignment=codec.encode(part.to_dict()),
         workload=TRAINING,
-        program=spec.program.encode(),
+        program=program.encode(),
         weights=spec.weights,
     )
 
@@ -136,7 +151,7 @@ async def release(job: WorkloadJob, view: ClusterView, site: str, keep: Iterable
         await view.peer(site).release(peer_pb2.ReleaseRequest(job=job.id, epoch=wire_epoch(job.epoch), keep=keep))
 
 
-async def publish(job: WorkloadJob, spec: TrainingSpec, view: ClusterView, name: str, user: str) -> dict[str, Any]:
+async def publish(job: WorkloadJob, spec: TrainingSpec, view: ClusterView, name: str, user: User) -> dict[str, Any]:
     """Have a current member, or else a former one, turn its checkpoint into a model.
 
     Returns the model's name, its root hash, the site that holds it, and the checkpoint's round. Raises ModelError if no
@@ -146,7 +161,8 @@ async def publish(job: WorkloadJob, spec: TrainingSpec, view: ClusterView, name:
     now = sorted(report.get("sites", ()), key=lambda site: (site != job.owner, site not in spec.sites))
     why = {}
     for site in dict.fromkeys([*now, *report.get("took_part", ()), *sorted(spec.sites)]):
-        request = peer_pb2.PublishRequest(training=request_for(job, spec, site, "cpu0"), name=name, user=user)
+        training = request_for(job, spec, site, "cpu0", publisher=user)
+        request = peer_pb2.PublishRequest(training=training, name=name, user=user.name)
         try:
             made = await view.peer(site).publish(request)
         except (ModelError, PeerUnreachable) as error:

@@ -31,7 +31,7 @@ from mesh.errors import JobFailed, MeshError, ModelError, NotAllowed, PeerUnreac
 from mesh.protocol.job_states import JobState
 from mesh.training.daemon.owner.calls import TrainingMember, connect, find_silent, has_no_data, release, request_for
 from mesh.training.daemon.owner.constraints import leaving
-from mesh.training.daemon.owner.placement import StagePlacer, Stages, described
+from mesh.training.daemon.owner.placement import ONE_SITE, StagePlacer, Stages, described
 from mesh.training.daemon.owner.report import TrainingReport
 from mesh.training.daemon.owner.spec import TrainingSpec
 from mesh.training.daemon.owner.waking import TrainingWaker
@@ -88,6 +88,8 @@ class PipelineSupervisor:
         # Of the present epoch: the step of each worker's checkpoint, who could not write it, and how the epoch ended.
         self._copied: dict[str, int] = {}
         self._unsaved: set[str] = set()
+        #: By site, the digest of its data; empty for a stream.
+        self._digests: dict[str, str] = {}
         self._has_learnt_all = False
         self._loss = ""
         self._error: MeshError | None = None
@@ -145,6 +147,12 @@ class PipelineSupervisor:
 
     # -- plans
 
+    @property
+    def _compared(self) -> frozenset[str]:
+        """The sites whose data has yet to be shown equal. Only the first stage reads, so nothing else is learnt."""
+        sites = self._spec.sites - self._report.empty
+        return sites if len(sites) > 1 and not self._report.is_compared else frozenset()
+
     def _left_out(self) -> dict[str, str]:
         """Why sites get no stage: those that were lost or cannot run one, and named ones that may not."""
         now, snapshot = trio.current_time(), self._view.recent()
@@ -160,11 +168,11 @@ class PipelineSupervisor:
         if not self._began and self._left_out().keys() - self._avoided.keys():
             await trio.sleep(FREED_S)  # a named site may have just come up
         while True:
-            left_out = self._left_out()
+            left_out = dict.fromkeys(self._report.empty, "it has no data") | self._left_out()
             snapshot = self._placer.usable(self._view.snapshot().with_freed(self._job.workers), left_out)
             if tried != (tried := (_capacity(snapshot), trio.current_time() // RETRY_S)):
                 try:
-                    stages = await self._placer.place(snapshot, self._holders)
+                    stages = await self._placer.place(snapshot, self._holders, self._compared)
                 except PlanError as error:
                     if await self._waker.wake(self._has_pipeline):
                         until, tried = trio.current_time() + patience_s, None
@@ -182,7 +190,7 @@ class PipelineSupervisor:
         """Whether stages could be placed in a mesh. It changes nothing."""
         avoided = [site for site, (_, until) in self._avoided.items() if trio.current_time() < until]
         try:
-            await copy(self._placer).place(self._placer.usable(snapshot, avoided), self._holders)
+            await copy(self._placer).place(self._placer.usable(snapshot, avoided), self._holders, self._compared)
         except PlanError:
             return False
         return True
@@ -214,9 +222,10 @@ class PipelineSupervisor:
                 await self._wait()
         for stage in (each for each in stages if each.key not in self._copied):
             raise ShardFailed(stage.site, PeerUnreachable("its peer reports nothing"))
+        self._compare_data()
         if self._spec.resume and not self._safe_step and not any(self._copied.values()):
             sites = ", ".join(sorted(job.sites))
-            raise RequestError(f"resume: no checkpoint of job {self._spec.resume} is at {sites}")
+            raise RequestError(f"resume: no checkpoint of job {self._spec.resume} that is yours is at {sites}")
         if max(self._copied.values()) < self._safe_step:
             self._holders = self._holders - job.sites
             if not self._holders:
@@ -228,6 +237,16 @@ class PipelineSupervisor:
         await connect(job, self._view, members, job.dials, pairs)
         self._began = True
         self._transition(JobState.READY)
+
+    def _compare_data(self) -> None:
+        """Raise RequestError unless all sites with data have the same, so that any of them may read it."""
+        sites, digests = ", ".join(sorted(self._compared)), {self._digests.get(site, "") for site in self._compared}
+        if "" in digests:
+            raise RequestError(f"the texts at {sites} are streams, which may differ: {ONE_SITE}")
+        if len(digests) > 1:
+            raise RequestError(f"the data at {sites} differs, and only part of it would be learnt: {ONE_SITE}")
+        self._report.compared()
+        self._publish()
 
     async def _release(self, site: str, before: Stages) -> None:
         """End a site's workers that have no stage any more, or that might not fit beside their successors."""
@@ -249,7 +268,8 @@ class PipelineSupervisor:
         async def prepare(key: str) -> None:
             stage = stages[key]
             spec = replace(self._spec, memory_bytes=stage.memory_bytes)
-            request = request_for(job, spec, stage.site, stage.device, self._position(stage))
+            compares = stage.site in self._compared
+            request = request_for(job, spec, stage.site, stage.device, self._position(stage), compares_data=compares)
             with renewed_deadline(key, partial(note, key)) as report:
                 loaded = await self._view.peer(stage.site).prepare(request, report)
             members[key] = TrainingMember(stage.site, stage.device, loaded.addresses)
@@ -292,8 +312,9 @@ class PipelineSupervisor:
     def _on_failure(self, failure: ShardFailed) -> None:
         """Decide what follows from a stage that could not be loaded or connected."""
         site, error = failure.site, failure.error
-        if site and has_no_data(error) and len(self._spec.sites) != 1:
-            self._report.warn(f"{site} does not take part: {error}")
+        takes_no_part = has_no_data(error) or (self._spec.is_data_common and isinstance(error, NotAllowed))
+        if site and takes_no_part and len(self._spec.sites) != 1:
+            self._report.has_no_data(site, str(error))
             self._lose(site, str(error), for_good=True)
         elif isinstance(error, NotAllowed | RequestError):
             reads = site == self._stages[0].site and isinstance(error, RequestError)
@@ -366,6 +387,7 @@ class PipelineSupervisor:
         site = key.partition("/")[0]
         if "loaded" in report:
             self._copied[key] = int(report["loaded"]["step"])
+            self._digests[site] = str(report["loaded"].get("digest", ""))
             for warning in report["loaded"].get("warnings", ()):
                 self._report.warn(str(warning))
             return
@@ -373,6 +395,9 @@ class PipelineSupervisor:
             self._on_copy(key, int(report["copied"]), str(report.get("unsaved", "")))
         elif key != self._stages[0].key:
             return  # the first stage leads
+        elif "warnings" in report:
+            for warning in report["warnings"]:
+                self._report.warn(str(warning))
         elif "begun" in report:
             self._report.rewind(int(report["begun"]))
         elif "finished" in report:
@@ -398,20 +423,11 @@ class PipelineSupervisor:
     # -- the report
 
     def _explain(self) -> None:
-        """Record the stages with their reason and predictions, and warn of what the user may not expect."""
+        """Record the stages with their reason and predictions."""
         stages, spec, costs, code = self._stages, self._spec, self._placer.costs, self._placer.code
         step_s, sent_bytes = costs.step(stages, self._view.recent().links, code)
         why = f"pipeline: {spec.why_pipeline or 'as asked'}; {described(stages, costs, code)}"
         self._report.plan("pipeline", step_s * spec.options.steps, sent_bytes * spec.options.steps, why)
-        if len(spec.sites) > 1:
-            self._report.warn("a pipeline learns from the data of one site only: that of its first stage")
-        asked = self._constraints
-        known = spec.sites.union(asked.sites, asked.trusted_sites)
-        if spec.sites and (others := sorted({each.site for each in stages} - known)):
-            self._report.warn(
-                f"{', '.join(others)}: data does not name these sites, and they get hidden states from which the texts "
-                f"can be reconstructed: the constraint sites says which sites may"
-            )
         self._publish()
 
     def _publish(self) -> None:

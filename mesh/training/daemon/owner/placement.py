@@ -1,14 +1,15 @@
 """Decides where the stages of a training pipeline run.
 
 The first stage reads the texts, so it is at a site that `data` names. The last one gets the labels, so it is at such a
-site too, or at one of the `trusted_sites`. Other sites get stages in between only if the named ones do not suffice.
+site too, or at one of the `trusted_sites`. The other `sites` get stages in between only if those do not suffice, and a
+site that the user has not named gets none.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from mesh.errors import PlanError
 from mesh.training.daemon.owner.spec import TrainingSpec
@@ -18,11 +19,16 @@ from topology.explain.eviction import RunningJob
 from topology.learners import device_groups
 from topology.network.eligible import computes
 from topology.network.nodes import plausible_devices
-from topology.placement import placement, with_data_at
+from topology.placement import pipeline_sites, placement, with_data_at
 from topology.training_stages import TrainingCosts, TrainingStage
 from topology.units import format_bytes
 
 Stages = tuple[TrainingStage, ...]
+
+#: The advice for a pipeline whose sites have different data, or may have.
+ONE_SITE: Final = (
+    "a pipeline reads at one site, so put all data there, name only it in data, and all sites in the constraint sites"
+)
 
 
 class Planner(Protocol):
@@ -69,12 +75,23 @@ class StagePlacer:
     def usable(self, snapshot: Snapshot, without: Collection[str] = ()) -> Snapshot:
         """The snapshot with only the devices that PyTorch trains on and the constraints allow. Relays stay."""
         allowed = placement(snapshot, self._constraints).weights.difference(without)
+        if self._spec.sites:
+            allowed &= pipeline_sites(self._spec.sites, self._constraints)
         sites = [
             replace(site, devices=tuple(each for each in devices if computes(each, "float32", self._constraints)))
             for site in snapshot.sites
             for devices in [plausible_devices(site, self._constraints, []) if site.name in allowed else []]
         ]
         return Snapshot(tuple(sites), snapshot.links).computing_at({site.name for site in sites if site.devices})
+
+    def data_by_site(self, snapshot: Snapshot) -> Mapping[str, str]:
+        """The training's `data` by site. One string stands for every site that may read texts, the owner first."""
+        data = self._spec.data
+        if not isinstance(data, str):
+            return data
+        readers = placement(snapshot, self._constraints).text
+        names = [site.name for site in self.usable(snapshot).sites if site.devices and site.name in readers]
+        return dict.fromkeys(sorted(names, key=lambda site: (site != self._owner, site)), data)
 
     def lacking(self, snapshot: Snapshot) -> str:
         """Say why no device of a site with data holds the whole model; empty if one does, or if there is none."""
@@ -99,22 +116,25 @@ class StagePlacer:
             f"{format_bytes(device.free_bytes)} free"
         )
 
-    async def place(self, snapshot: Snapshot, holders: Collection[str] = ()) -> Stages:
+    async def place(self, snapshot: Snapshot, holders: Collection[str] = (), compared: Collection[str] = ()) -> Stages:
         """Plan the stages on a `usable` snapshot. If sites are `holders` of the checkpoint, one of them gets a stage.
 
-        Raises PlanError, with what is missing.
+        So does each site whose data is to be `compared`. Raises PlanError, with what is missing.
         """
         present = frozenset(site.name for site in snapshot.sites if site.devices)
         ends = present & placement(snapshot, with_data_at(self._spec.sites, self._constraints)).text
-        readers = [site for site in self._readers(present) if site in ends]
+        readers = [site for site in self._readers() if site in ends]
         if not readers:
             kind = "trusted site" if self._constraints.trusted_sites else "site"
             raise PlanError(f"no {kind} with data is there for the first stage")
         if holders and present.isdisjoint(holders):
             raise PlanError(f"the checkpoint is at {', '.join(sorted(holders))}, of which none is there")
+        if unread := sorted(set(compared) - ends):
+            raise PlanError(f"the data at {', '.join(unread)} would not be learnt: {ONE_SITE}")
         adjusted, model = self.costs.for_planner(snapshot)
         why = "the layers do not fit"
-        for attempt in dict.fromkeys(self._attempts(present, ends, frozenset(readers), frozenset(holders))):
+        attempts = self._attempts(present, ends, frozenset(readers), frozenset(holders), len(compared))
+        for attempt in dict.fromkeys(attempts):
             try:
                 plan = await self._partition(adjusted, model, attempt)
             except TopologyError as error:  # a helper process passes on no subclass
@@ -122,29 +142,37 @@ class StagePlacer:
                     why = str(error).partition("; possible with")[0]
                 continue
             stages = self._arranged(snapshot, plan, readers, ends)
-            if stages and (not holders or any(each.site in holders for each in stages)):
+            if stages and (unread := sorted(set(compared).difference(each.site for each in stages))):
+                why = f"{', '.join(unread)} would have no stage, so the data there would not be learnt: {ONE_SITE}"
+            elif stages and (not holders or any(each.site in holders for each in stages)):
                 self._plan, self._stages = plan, stages
                 return stages
         if len(ends) == 1 < len(present):
             why += f"; {readers[0]} holds both ends of the model, unless trusted_sites also names a site for the labels"
+        why += "; sites without data get a stage only if the constraint sites names them"
         raise PlanError(f"no pipeline for {self.costs.model.name} fits (a smaller context or batch needs less): {why}")
 
-    def _readers(self, present: Collection[str]) -> list[str]:
+    def _readers(self) -> list[str]:
         """The sites that can read the texts, best first: the one that does, then in the order of `data`."""
-        data = self._spec.data
-        named = sorted(present, key=lambda site: (site != self._owner, site)) if isinstance(data, str) else list(data)
-        return [*(each.site for each in self._stages[:1]), *named]
+        return [*(each.site for each in self._stages[:1]), *self._spec.data]
 
     def _attempts(
-        self, present: frozenset[str], ends: frozenset[str], readers: frozenset[str], holders: frozenset[str]
+        self,
+        present: frozenset[str],
+        ends: frozenset[str],
+        readers: frozenset[str],
+        holders: frozenset[str],
+        least: int,
     ) -> Iterator[_PlanAttempt]:
         """Yield what to ask the planner for, in the order of preference."""
         counts = [self._constraints.stages]
         if counts == [None] and not self._spec.why_pipeline:  # as few as fit might be one
-            wanted = min(len(ends), self.costs.model.layers if self._spec.sites else 2)
+            wanted = min(len(ends), self.costs.model.layers)
             counts = [wanted, None] if wanted > 1 else [None]
         elif self._stages or holders:  # fewer stages are better than none after a loss
             counts.append(None)
+        elif counts == [None] and least > 1:  # as few as fit might leave out a site with data
+            counts.append(least)
         for stages in counts:
             if len(own := ends | (present & self._spec.sites)) > 1:
                 yield _PlanAttempt(own, ends, stages)

@@ -30,6 +30,7 @@ class TrainingReport:
             "sent_bytes": 0,
             "round_s": 0.0,
             "took_part": {},
+            "learnt_from": [],
             "late": [],
             "blamed": {},
             "epsilon": {},
@@ -47,6 +48,30 @@ class TrainingReport:
     def round(self) -> int:
         """The number of completed rounds."""
         return int(self._document["round"])
+
+    @property
+    def learnt_from(self) -> frozenset[str]:
+        """The sites whose updates were part of any round."""
+        return frozenset(self._document["learnt_from"])
+
+    @property
+    def empty(self) -> frozenset[str]:
+        """The sites that have nothing to train on."""
+        return frozenset(self._document.get("empty", ()))
+
+    def has_no_data(self, site: str, why: str) -> None:
+        """Record that a site has nothing to train on, and tell the user."""
+        self._document["empty"] = sorted({*self.empty, site})
+        self.warn(f"{site} does not take part: {why}")
+
+    @property
+    def is_compared(self) -> bool:
+        """Whether the sites of a pipeline were found to have the same data."""
+        return bool(self._document.get("is_compared"))
+
+    def compared(self) -> None:
+        """Record that the sites of a pipeline have the same data."""
+        self._document["is_compared"] = True
 
     @property
     def is_planned(self) -> bool:
@@ -102,6 +127,7 @@ class TrainingReport:
         Raises KeyError, TypeError or ValueError for a malformed report.
         """
         begun, self._begun = self._begun, None
+        self._document["learnt_from"] = sorted(self.learnt_from.union(map(str, exchange["sites"])))
         number, rest = divmod(int(exchange["round"]), exchanges)
         if begun is not None and int(begun["round"]) // exchanges == (int(exchange["round"]) - 1) // exchanges:
             exchange = _joined(begun, exchange)

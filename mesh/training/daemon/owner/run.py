@@ -22,6 +22,7 @@ from mesh.common.backoff import SOUND_S, Backoff, Setbacks
 from mesh.common.codec import decode
 from mesh.daemon.jobs.model import Inspector
 from mesh.daemon.jobs.peers import ClusterView, unheard
+from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.deployment.outcomes import ShardFailed
 from mesh.daemon.owner.deployment.routes import Pair
 from mesh.daemon.owner.requests.router import NoRequests
@@ -57,8 +58,8 @@ logger = logging.getLogger(__name__)
 
 #: How often to check whether more sites can take part.
 POLL_S: Final = 1.0
-#: How long the first epoch waits for sites that are still loading, once others are ready; and the same for a new
-#: owner's first epoch, whose sites are already loaded. Later epochs do not wait.
+#: How long the first epoch waits for sites that are still loading and that `data` does not name, once others are ready;
+#: and the same for a new owner's first epoch, whose sites are already loaded. Later epochs do not wait.
 GATHER_S, REGATHER_S = 60.0, 3.0
 #: The first and the maximum back-off before a failed site is invited again.
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 2.0, 300.0
@@ -90,6 +91,9 @@ class TrainingRun(Workload):
         self._pipeline: PipelineSupervisor | None = None
         self.requests = NoRequests()
         self._spec = TrainingSpec.read(job.work)
+        if self._spec.sites and self._spec.program:  # successors may be at other sites, which it is not meant for
+            job.program, self._spec = self._spec.program, replace(self._spec, program="")
+            job.work = self._spec.packed()
         self._constraints = job.wanted
         self._view = view
         self._report = TrainingReport(self._spec.options.rounds, self._spec.options.strategy, job.report)
@@ -111,8 +115,6 @@ class TrainingRun(Workload):
         self._refused: dict[str, str] = {}
         self._failed: dict[str, str] = {}
         self._pauses: dict[str, tuple[Backoff, float]] = {}
-        #: The refused sites that have nothing to train on.
-        self._empty: set[str] = set()
         #: Why sites that the user named are not asked.
         self._unfit: dict[str, str] = {}
         self._error: MeshError | None = None
@@ -192,6 +194,15 @@ class TrainingRun(Workload):
             nursery.cancel_scope.cancel()
         if self._error is not None:
             raise self._error
+        self._check_all_learnt()
+
+    def _check_all_learnt(self) -> None:
+        """Raise JobFailed if all rounds went by without a site that `data` names."""
+        missed = self._spec.sites - self._report.learnt_from - self._report.empty
+        if missed and self._report.learnt_from:
+            late = "it was late in every round, so raise straggler_timeout_s"
+            why = "; ".join(f"{site}: {self._absent.get(site, late)}" for site in sorted(missed))
+            raise JobFailed(f"the training learnt nothing from some of its data ({why}): resume it for more rounds")
 
     async def _wake(self) -> bool:
         """Wake a site for a training that has none. Returns whether one has come."""
@@ -235,7 +246,7 @@ class TrainingRun(Workload):
         Called when the job has no members and no pending invitations.
         """
         if self._refused and not self._failed.keys() - self._refused.keys():
-            is_empty = self._refused.keys() <= self._empty
+            is_empty = self._refused.keys() <= self._report.empty
             self._error = (
                 RequestError(self._why()) if is_empty else JobFailed(f"no site is left to train: {self._why()}")
             )
@@ -300,8 +311,7 @@ class TrainingRun(Workload):
             if isinstance(error, NotAllowed | RequestError):
                 self._refused[site] = why
                 if has_no_data(error):
-                    self._empty.add(site)
-                    self._report.warn(f"{site} does not take part: {why}")
+                    self._report.has_no_data(site, why)
                 elif not self._began and (site in self._spec.sites or isinstance(error, RequestError)):
                     self._error = error.within(site)
         del self._invited[site]
@@ -325,7 +335,7 @@ class TrainingRun(Workload):
         prepared = await self._groups.prepare(site, request, lambda each: self._view.peer(site).prepare(each, unheard))
         return TrainingMember(site, device, prepared.addresses)
 
-    async def publish(self, name: str, user: str) -> dict[str, Any]:
+    async def publish(self, name: str, user: User) -> dict[str, Any]:
         """Have one of the training's sites turn its checkpoint into a model called `name`.
 
         Returns the model's name, its root hash, the site that holds it, and the checkpoint's round.
@@ -337,8 +347,8 @@ class TrainingRun(Workload):
     async def _reconnect(self) -> None:
         """Start a new epoch if the set of members has changed, or if a member has reported a broken channel."""
         now = trio.current_time()
-        if not self._began and self._unfit and now < self._since + FREED_S:
-            return  # a named site may have just come up or freed its memory, and a short training would miss its data
+        if not self._began and not self._has_all_data():
+            return
         if not self._connected and len(self._members) < len(self._invited):
             self._gather_by = min(self._gather_by, now + (REGATHER_S if self._began else GATHER_S))
             if now < self._gather_by:
@@ -369,6 +379,16 @@ class TrainingRun(Workload):
         self._transition(JobState.READY)
         self._publish_report()
 
+    def _has_all_data(self) -> bool:
+        """Whether all sites that `data` names have loaded theirs. Fails the training if one cannot."""
+        missing = self._spec.sites - self._members.keys() - self._report.empty
+        unfit = sorted(missing.difference(self._invited))
+        # A named site may have just come up or freed its memory.
+        if unfit and trio.current_time() >= self._since + FREED_S and self._error is None:
+            why = "; ".join(f"{site}: {self._absent.get(site, 'it is not there')}" for site in unfit)
+            self._error = PlanError(f"data names a site that cannot train ({why}): mend that, or leave it out of data")
+        return not missing
+
     async def _plan(self) -> bool:
         """Predict a training round's time and traffic, and choose the strategy if it is "auto", before the first round.
 
@@ -381,7 +401,9 @@ class TrainingRun(Workload):
         if self._spec.resume and self._resumed.isdisjoint(self._members):
             if len(self._members) == len(self._invited):
                 sites = ", ".join(sorted(self._members))
-                self._error = RequestError(f"resume: no checkpoint of job {self._spec.resume} is at {sites}")
+                self._error = RequestError(
+                    f"resume: no checkpoint of job {self._spec.resume} that is yours is at {sites}"
+                )
             return False
         paces, links = {site: self._paces[site] for site in self._members}, self._view.recent().links
         options = self._spec.options
@@ -430,6 +452,8 @@ class TrainingRun(Workload):
                 self._failed[site] = event.failure.reason
                 if not event.failure.fatal and not self._groups.falls_back(site, event.failure.reason):
                     self._refused[site] = event.failure.reason  # the program failed, and would again
+                    if site in self._spec.sites:  # the rest of its data would not be learnt
+                        self._error = self._error or JobFailed(f"{site}: {event.failure.reason}")
                 self._invited[site].cancel()
             case "report":
                 try:
@@ -458,6 +482,9 @@ class TrainingRun(Workload):
             found = dict(report["held_out"])
             self._report.evaluated(site, int(found["round"]), int(found["tokens"]), float(found["loss"]))
             self._publish_report()
+        elif "warnings" in report:
+            for warning in report["warnings"]:
+                self._report.warn(str(warning))
         elif "epsilon" in report:
             self._report.private(site, float(report["epsilon"]))
         elif "unsaved" in report:

@@ -23,14 +23,14 @@ MAX_SITES: Final = 1024
 #: What each site reserves unless the user says otherwise.
 MEMORY_BYTES: Final = 1 << 30
 #: The fields that the owner sets when it chooses a pipeline. They are left out otherwise.
-_OF_PIPELINE: Final = ("shape", "why_pipeline")
+_OF_PIPELINE: Final = ("shape", "why_pipeline", "is_data_common")
 
 
 @dataclass(frozen=True, slots=True)
 class TrainingSpec:
     """What a training job runs: a program or a model, its data, and its options."""
 
-    #: The source text of the program, whose file is called `name`.
+    #: The source text of the program, whose file is called `name`. Empty once `WorkloadJob.program` has it.
     program: str
     name: str
     #: The program's function that returns what is trained. It is called with the site's entry of `data`.
@@ -50,6 +50,8 @@ class TrainingSpec:
     #: Once a pipeline is chosen: the model's `ModelSpec` as a document, and the reason unless the user asked for one.
     shape: Mapping[str, Any] = field(default_factory=dict)
     why_pipeline: str = ""
+    #: Whether `data` was one string, which the choice of a pipeline has spelt out for the sites of that moment.
+    is_data_common: bool = False
 
     @property
     def title(self) -> str:
@@ -81,8 +83,8 @@ class TrainingSpec:
             raise ValueError(f"not the specification of a training: {error!r}") from None
 
     @classmethod
-    def parse(cls, program: bytes, document: Mapping[str, Any], *, trusted: bool) -> TrainingSpec:
-        """Validate a submission and build its specification. Raises RequestError."""
+    def parse(cls, program: bytes, document: Mapping[str, Any], *, trusted: bool, members: int = 0) -> TrainingSpec:
+        """Validate a submission to a mesh of so many `members`, and build its specification. Raises RequestError."""
         known = {each.name for each in fields(cls)} - {"program", "weights", "trusted", *_OF_PIPELINE}
         for key in document:
             if key not in known:
@@ -107,7 +109,8 @@ class TrainingSpec:
             raise RequestError("options are missing: say at least after how many rounds the training ends")
         if extension(document.get("model", "")) == ".gguf":
             raise RequestError(NO_GGUF)
-        options = TrainingOptions.parse(document["options"])
+        alone = (len(data) if isinstance(data, Mapping) else members) == 1
+        options = TrainingOptions.parse(document["options"], tunes_model=bool(document.get("model")), alone=alone)
         if options.held_out and not document.get("model"):
             raise RequestError("held_out is for a model: a program returns its held-out batches behind the optimiser")
         if options.strategy == PIPELINE and not (document.get("model") and options.lora):
@@ -132,7 +135,7 @@ async def read_submission(
     program: bytes, asked: dict[str, Any], user: User, members: Sequence[str], resolve: Callable[[str], Awaitable[str]]
 ) -> tuple[str, bytes]:
     """Check a user's training, as `mesh.daemon.owner.workload.ReadWork` says. Raises MeshError."""
-    spec = TrainingSpec.parse(program, asked, trusted=user.has_trusted_code)
+    spec = TrainingSpec.parse(program, asked, trusted=user.has_trusted_code, members=len(members))
     for site in sorted(spec.sites.difference(members)):
         raise RequestError(f"data names the site {site!r:.80}, which is unknown: {nearest(site, members, 'known')}")
     if spec.model:

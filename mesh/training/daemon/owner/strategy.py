@@ -45,10 +45,13 @@ async def pipeline_for(
     is_asked = spec.options.strategy == PIPELINE or constraints.stages is not None
     if model is None or not (is_asked or spec.options.strategy == "auto"):
         return None
-    lacking = "" if is_asked else await _lacking(StagePlacer(spec, model, constraints, planner, job.owner), view)
+    placer = StagePlacer(spec, model, constraints, planner, job.owner)
+    lacking = "" if is_asked else await _lacking(placer, view)
     if not (is_asked or lacking):
         return None
-    chosen = replace(spec, options=spec.options.chosen(PIPELINE), shape=model.to_dict(), why_pipeline=lacking)
+    data, options = placer.data_by_site(view.snapshot()), spec.options.chosen(PIPELINE)
+    chosen = replace(spec, data=data, options=options, shape=model.to_dict(), why_pipeline=lacking)
+    chosen = replace(chosen, is_data_common=not spec.sites)
     try:
         _check(chosen, model)
         found = supervisor(chosen, model)
