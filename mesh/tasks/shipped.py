@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import spec_from_file_location
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import IO, Any
 
 from mesh.tasks.values import SHIPPED, ValueUnpickler
@@ -25,6 +25,8 @@ class ShippedProgram:
         self._classes: dict[type, Callable[[], object]] = {}
         #: The modules that came with data. They may be older than those of the function and the arguments.
         self._older: list[ModuleType] = []
+        #: The classes that came only with data, and have the globals of their time.
+        self._older_classes: list[type] = []
         #: Whether a loaded function is memoised, as by `functools.cache`.
         self.has_cache = False
 
@@ -45,6 +47,7 @@ class ShippedProgram:
         while file.read(1):
             file.seek(-1, io.SEEK_CUR)
             unpickler.load()
+        self._older_classes += [kind for kind, _ in unpickler.defined]
         return value
 
     def restore_classes(self) -> None:
@@ -57,6 +60,8 @@ class ShippedProgram:
     def _module(self, name: str, first: dict[str, Any]) -> ModuleType:
         if name in self._modules and SHIPPED in first:
             return self._modules[name]
+        if isinstance(first.get(SHIPPED), str):  # the arguments come last, and with what the function uses too
+            self._sources.pop(name, None)
         module = self._new_module(name, first)
         if first.get(SHIPPED, "") is None:
             self._modules[name] = module
@@ -77,12 +82,21 @@ class ShippedProgram:
         vars(module).update(first, __builtins__=__builtins__)
         return module
 
+    def _renew_globals(self, kind: type) -> None:
+        """Give the methods of a class that came with data the values that the task has of their globals."""
+        for member in vars(kind).values():
+            found = member.__globals__ if isinstance(member, FunctionType) else {}
+            if (module := self._modules.get(found.get("__name__", ""))) is not None:
+                found.update({name: value for name, value in vars(module).items() if name in found})
+
     def call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Call a function with the shipped modules importable. They are removed from `sys.modules` afterwards."""
         while self._older:
             older = self._older.pop()
             module = self._modules.setdefault(older.__name__, older)
             vars(module).update(vars(older) | vars(module))
+        while self._older_classes:
+            self._renew_globals(self._older_classes.pop())
         if not self._modules and not self._sources:
             return function(*args, **kwargs)
         for kind in self._classes:  # pickle and typing look a class up in its module

@@ -181,6 +181,98 @@ async def test_what_cannot_be_pickled_in_a_module_matters_only_if_it_is_used(tmp
     main.helpers.DATABASE.close()
 
 
+HELPERS = """
+    import os
+
+    DB_PASSWORD = os.environ.get("TASK_PASSWORD", "hunter2")
+    token, FACTOR = "hunter2" if "PATH" not in os.environ else DB_PASSWORD, 2
+
+    def connect(): return DB_PASSWORD
+    def double(x): return FACTOR * x
+    def on_half(x): return x // 2
+
+    class Base:
+        dsn = "postgres://kim:" + DB_PASSWORD + "@db"
+    class Tool(Base):
+        def open(self): return connect()
+        def double(self, x): return double(x)
+"""
+LATE = """
+    from helpers import DB_PASSWORD, FACTOR
+    # The password was hunter2.
+    LOGIN = {"kim": "hunter2"}
+
+    def connect(): return LOGIN, DB_PASSWORD
+    def double(x): return FACTOR * x
+
+    if __name__ == "__main__":
+        print("hunter2")
+"""
+
+
+@pytest.mark.parametrize(
+    ("function", "argument"),
+    [
+        ("lambda x: helpers.double(x) if x else x.token", "2"),
+        ("lambda x: lab.inner.helpers.double(x)", "2"),
+        ("lambda x: helpers.Tool().double(x)", "2"),
+        ("lambda tool: tool.double(2)", "helpers.Tool()"),
+        ("lambda module: module.double(2)", "helpers"),
+        ("lambda name: getattr(helpers, name)(2)", "'double'"),
+        ("lambda name: getattr(helpers, f'on_{name}')(8)", "'half'"),
+        ("lambda callback: callback(helpers)", "lambda module: module.double(2)"),
+        ("(lambda module: lambda x: module.double(x))(helpers)", "2"),
+        ("lambda x: importlib.import_module('helpers').double(x)", "2"),
+        ("lambda name: getattr(importlib.import_module('late'), name)(2)", "'double'"),
+        ("lambda batch: [f(x) for f, x in batch][0]", "[(lambda x: helpers.double(x), 2)]"),
+        *((name, "2") for name in ("imports", "imports_from", "imports_late", "imports_all")),
+    ],
+)
+def test_a_task_takes_along_only_what_it_uses(program, function, argument):
+    main = program(
+        helpers=HELPERS,
+        late=LATE,
+        starred="from helpers import *\ndef twice(x): return double(x)",
+        lab__INIT="API_KEY = 'hunter2'",
+        lab__inner="import helpers\nSECRET = 'hunter2'",
+        app="""
+        import importlib, helpers, lab.inner
+
+        def imports(x):
+            import lab.inner as inner
+            return inner.helpers.double(x)
+        def imports_from(x):
+            from lab import inner
+            from helpers import double as twice
+            return twice(x)
+        def imports_late(x):
+            import late
+            return late.double(x)
+        def imports_all(x):
+            from starred import twice
+            return twice(x)
+        """,
+    )
+    made = pickling.pickled(eval(function, vars(main)))
+    payload, _ = pickling.arguments([eval(argument, vars(main))], {}, lambda value: None, made)
+    assert b"hunter2" not in made.pickled + payload
+    shipped = ShippedProgram()
+    assert shipped.call(shipped.load(made.pickled), *shipped.load(payload)) == 4
+
+
+def test_a_secret_that_a_task_names_travels_and_one_that_it_computes_is_refused(program):
+    helpers = program(helpers=HELPERS)
+
+    def run(function):
+        shipped = ShippedProgram()
+        return shipped.call(shipped.load(pickling.pickled(function).pickled), (), {})
+
+    assert run(lambda: helpers.Tool().open()) == run(lambda: helpers.DB_PASSWORD) == "hunter2"
+    assert run(eval("lambda: vars(helpers)['FACTOR']", {"helpers": helpers})) == 2
+    with pytest.raises(RuntimeError, match=r"helpers\.FACTOR was not sent with the task, whose code does not name it"):
+        run(lambda: getattr(helpers, "factor".upper(), 1))
+
+
 def test_a_package_that_the_site_has_installed_finds_its_data_files_there(tmp_path, program, monkeypatch):
     main = program(
         shop__INIT="from importlib.resources import files\ndef price(): return (files('shop') / 'price').read_text()",

@@ -245,7 +245,7 @@ class Executor(concurrent.futures.Executor):
     def _submit(self, function: Function, args: Sequence[Any], kwargs: Mapping[str, Any], options: Options) -> Future:
         if self._closed:
             raise RuntimeError("this executor was shut down")
-        payload, inputs = arguments(args, kwargs, _work_of)
+        payload, inputs = arguments(args, kwargs, _work_of, function)
         near = options.get("near") or ""
         if not isinstance(near, str | Ref | Future):
             raise RequestError(f"near is a site's name, a task or a reference of mesh.put, not {near!r:.80}")

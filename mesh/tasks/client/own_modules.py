@@ -80,17 +80,23 @@ def imported_by(code: CodeType, package: str) -> tuple[str, ...]:
     for each in nested(code):
         steps = [step for step in dis.get_instructions(each) if step.opname != "EXTENDED_ARG"]
         for level, members, step in zip(steps, steps[1:], steps[2:], strict=False):
-            if step.opname == "IMPORT_NAME" and (name := _absolute("." * level.argval + step.argval, package)):
+            if step.opname == "IMPORT_NAME" and (name := absolute("." * level.argval + step.argval, package)):
                 names |= {name, *(f"{name}.{member}" for member in members.argval or ())}
-        if not _DYNAMIC.isdisjoint(each.co_names) or {"sys", "modules"} <= set(each.co_names):
+        if imports_by_text(each):
             texts = [text for text in each.co_consts if isinstance(text, str) and _MODULE_NAME.fullmatch(text)]
             # In f"plugins.{name}" the constant ends with a dot, and stands for all modules of the package.
-            names |= {_absolute(text, package) + "*" * text.endswith(".") for text in texts} - {"", "*"}
+            names |= {absolute(text, package) + "*" * text.endswith(".") for text in texts} - {"", "*"}
     parts = [name.split(".") for name in names]
     return tuple(sorted({".".join(each[:end]) for each in parts for end in range(1, len(each) + 1)}))
 
 
-def _absolute(name: str, package: str) -> str:
+def imports_by_text(code: CodeType) -> bool:
+    """Whether a code object may import a module that a string in it names."""
+    return not _DYNAMIC.isdisjoint(code.co_names) or {"sys", "modules"} <= set(code.co_names)
+
+
+def absolute(name: str, package: str) -> str:
+    """Resolve the name of an import within a package. Empty if it leads outside."""
     try:
         return importlib.util.resolve_name(name, package)
     except ImportError:
