@@ -12,6 +12,7 @@ import typer
 from mesh.cli.frame import Debug, note, secret
 from mesh.cli.interrupt import INTERRUPT
 from mesh.common.address import DEFAULT_ADDRESS, split_address
+from mesh.common.peer_lock import lock_holder
 from mesh.processes.heap import frozen_imports
 
 
@@ -156,7 +157,8 @@ def _start(
     will_have = invitation is not None
     sources = recall(options, os.environ, config, enrols=will_have)
     loaded = sources.config(lambda folder: will_have or has_identity(folder))
-    note_recalled(sources, loaded)
+    if not lock_holder(loaded.data_dir):  # or else this start is refused, with one line
+        note_recalled(sources, loaded)
     if invitation is not None or detach:
         import trio
 
