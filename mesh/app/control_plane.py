@@ -62,7 +62,7 @@ from mesh.devices.local import LocalDevice
 from mesh.gossip import Gossip
 from mesh.gossip.membership.absent import KnownSite
 from mesh.names.folders import find_models
-from mesh.protocol.job_states import TRAINING
+from mesh.protocol.job_states import ENDED, TRAINING
 from mesh.training.daemon.host import TrainingHost
 from mesh.training.daemon.joiners import StateTransfer
 from mesh.training.daemon.owner.run import TrainingRun
@@ -285,6 +285,10 @@ class ControlPlane:
         if weights is not None:
             weights.shares_spares = self.view.shares_spares
             weights.names.is_open = self.registry.is_open
+            weights.sharing.live_jobs, weights.sharing.owns = self._live_jobs, self.registry.__contains__
+            self.view.recognised = weights.local.recognised
+            self.registry.foreign_inspector = partial(weights.inspect, is_foreign=True)
+            self.any_job.is_shared_model = weights.names.is_shared_model
             weights.local.asleep = partial(self.power.entries, HELD)
             weights.local.may_sleep = lambda site: bool(self.power.records.power(site).idle_s)
             self.directory = self.registry.sources = ModelDirectory(
@@ -435,6 +439,10 @@ class ControlPlane:
         """Whether the system's idle timer has to wait: the site has work, or wakes and stops others."""
         work = chain(self._work(), work_of_peer(self.registry, self.any_job.requests))
         return bool(self._around.config.wake) or any(reason not in ("", IN_USE) for reason in work)
+
+    def _live_jobs(self) -> set[str]:
+        elsewhere = (job for job, (_, entry) in self.peer.elsewhere().items() if entry.state not in ENDED)
+        return {*elsewhere, *(each.job.id for each in self.registry if not each.job.ended)}
 
     def _work(self) -> Iterator[str]:
         """Yield what keeps this site awake. The peer of a site that gives its nodes back stays, and so is no reason."""

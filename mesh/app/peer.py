@@ -416,8 +416,8 @@ class Peer:
                 }
                 for local in self._service.load.devices
             ],
-            "models": [] if self._weights is None else self._weights.local.describe(paths=administrator),
-            "holdings": [] if self._weights is None else self._weights.local.holdings(),
+            "models": [] if self._weights is None else self._weights.local.describe(private=administrator),
+            "holdings": [] if self._weights is None else self._weights.local.holdings(private=administrator),
             "jobs": [
                 {
                     "job": c.job.id,
@@ -573,6 +573,7 @@ def _published(job: OwnedJob, used_s: float | None = None) -> PublishedJob:
     return PublishedJob(
         model=_shortened(job.model_name),
         fingerprint=job.fingerprint.sampled,
+        billions=job.billions,
         outdated=job.is_outdated,
         requested=job.loads_on_request,
         draft=_shortened(job.draft_name),

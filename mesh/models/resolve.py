@@ -15,6 +15,7 @@ from mesh.models.gguf_names import is_gguf
 from mesh.models.gguf_parts import gguf_of, model_files, part_files
 from mesh.models.hub import HubName, gguf_paths, offline, snapshot
 from mesh.models.remote.client import HubClient, HubUnavailable
+from mesh.models.remote.gating import record_download
 from mesh.models.remote.listing import Listing, list_model, listing_of_cached
 from mesh.models.remote.outline import Outline, fetch_outline
 
@@ -82,6 +83,12 @@ def pull_model(name: str, on_progress: OnProgress | None = None, on_wait: OnWait
     """
     at_hub = HubName.parse(name)
     assert at_hub is not None
+    found = _pull(name, at_hub, on_progress, on_wait)
+    record_download(at_hub.repository)
+    return found
+
+
+def _pull(name: str, at_hub: HubName, on_progress: OnProgress | None, on_wait: OnWait) -> Path:
     if lacking(name):
         return _download(name, at_hub, on_progress, on_wait, verify=True)
     found = _cached(name)
@@ -123,6 +130,7 @@ def _download(
             client = HubClient(at_hub.repository, on_wait)
             listing = _listing_to_cache(client, at_hub)
             folder = download(client, listing, at_hub.revision, on_progress, verify=verify).resolve()
+        record_download(at_hub.repository)
         return folder / listing.weights[0].path if listing.is_gguf else folder
     found = _cached(name)
     if may_lack_small_files(name):

@@ -55,6 +55,11 @@ class JobLocation(NamedTuple):
     is_outdated: bool = False
     #: Whether a request has just started it. It may yet be refused, or end because that request leaves.
     is_tentative: bool = False
+    #: Whether it was submitted at another site, and whether its model is then one that a trusted site shares.
+    is_foreign: bool = False
+    is_shared: bool = False
+    #: The number of its model's parameters, in billions; 0 if unknown.
+    billions: float = 0.0
 
 
 class ModelFile(NamedTuple):

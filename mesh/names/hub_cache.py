@@ -20,6 +20,7 @@ from mesh.models.gguf_names import GGUF_GLOB, HEAD_MARK, first_part, is_accessor
 from mesh.models.gguf_parts import parts_and_head
 from mesh.models.head_files import is_head_checkpoint, is_head_file
 from mesh.models.hub import gguf_paths, repository_folders, repository_in
+from mesh.models.remote.gating import is_downloaded
 from mesh.names.forms import repository_of
 
 #: The maximum numbers of repositories, and of files in each, that are scanned.
@@ -59,6 +60,11 @@ def repositories(cache: Path) -> dict[str, Path]:
         return {}
     named = {repository_in(home): home for home in homes}
     return {name: home for name, home in named.items() if repository_of(name) == name}
+
+
+def downloaded(cache: Path) -> dict[str, Path]:
+    """Those `repositories` that Isthmus has downloaded."""
+    return {name: home for name, home in repositories(cache).items() if is_downloaded(home)}
 
 
 def gguf_names(cache: Path, repository: str) -> list[str]:

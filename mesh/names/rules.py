@@ -11,6 +11,7 @@ Terms:
 - A *hub name* is `owner/repository` at Hugging Face. The *catalog* has short names for those, such as `smollm2:135m`.
 - An *alias* is a name that this peer's operator has configured. A *trusted* site is one that `trust_texts` lists.
 - A site *lists* each model on its disk under one name. A model is *startable* if the caller's request may load it.
+- A job is *foreign* if it was submitted at another site, whichever peer owns it now.
 - A job's *companions* are its further files: an adapter, its base, a projector, a draft model or a draft head.
 
 Rules from a name to a model (`ModelIndex.model`):
@@ -19,7 +20,7 @@ Rules from a name to a model (`ModelIndex.model`):
 2. Any other name means the first match in this list. Untrusted sites come last, so that they cannot take over a name.
    - A relative path that exists, or a model that was published here.
    - An alias.
-   - The model of one of this peer's jobs.
+   - The model of a job that was submitted here.
    - A model on this site's disk.
    - A trusted site's model, spelt as that site or its ollama lists it. But if the catalog has the name too, and any
      site has the catalog's model, the name means that model.
@@ -32,6 +33,9 @@ Rules from a name to a model (`ModelIndex.model`):
 Rules from a name to its jobs (`ModelIndex.route`):
 
 5. A job's id means that job. A job also answers to the names that it was given, and to those of its adapters and model.
+   But a foreign job takes no name that means something here: none of this site's files, aliases and published models,
+   no hub name and no name of the catalog. Only its model's own name counts, if the name means that model: it is the
+   same hub name, a model that a trusted site shares, or a file with the exact name and the size of the catalog's.
 6. The name of a file or folder at this site leads to the jobs that serve its present content, whichever of its names
    loaded them, so that one model is not loaded twice. Without such a file, the name leads to the content that the sites
    now have under it.
@@ -60,6 +64,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import IntEnum
+from functools import lru_cache
 from itertools import combinations
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -92,6 +97,8 @@ if TYPE_CHECKING:
 _CUT: Final = "..."
 #: Quantisation tags that mean the original checkpoint.
 _UNQUANTISED: Final = ("FP16", "BF16")
+#: By which factor a model's parameters may differ from the catalog's number, which is rounded.
+_SAME_SIZE: Final = 1.3
 
 
 class Route(NamedTuple):
@@ -171,7 +178,7 @@ class ModelIndex:
         if ref.form in (Form.SHORT, Form.QUALIFIED) and ref.typed not in self.literal:
             aliased = [target for alias, target in self.aliases.items() if alias == ref.name]
             if not aliased and ref.name not in map(self._listed_as, self.files):
-                aliased = [target for alias, target in self.aliases.items() if words(alias) == words(ref.name)]
+                aliased = self._aliased(ref.name)
             if target := _only(ref.name, aliased):
                 ref = parse(target, self.endpoint)
         if ref.problem:
@@ -302,6 +309,7 @@ class ModelIndex:
         """Those `jobs` that are listed under a name, whatever their content, to stop or inspect one (rule 5)."""
         exact = [job for job in jobs if job.job == ref.typed] or [job for job in live(jobs) if ref.typed in job.names]
         called = exact or [job for job in jobs if _is_own_name(job, ref.typed)]
+        called = [job for job in called if _is_own_name(job, ref.typed) and self._may_take(job, ref.typed)]
         if called or not resolving:
             return called
         with suppress(JobNotFound):
@@ -361,8 +369,10 @@ class ModelIndex:
         return bool(present) and companion.fingerprint.sampled not in present
 
     def _is_alias(self, ref: ModelRef) -> bool:
-        """Whether a name is an alias that no live job has as its id or name."""
-        return ref.name in self.aliases and not any(ref.name in (job.job, *job.names) for job in live(self.jobs))
+        """Whether a name is an alias that no live job of this site has as its id or name."""
+        jobs = (job for job in live(self.jobs) if not job.is_foreign)
+        is_taken = any(ref.name in (job.job, *job.names) for job in jobs)
+        return ref.name in self.aliases and not is_taken
 
     def _target(self, ref: ModelRef) -> ModelRef:
         """The model that a name resolves to, or the name itself if it is unknown. Raises JobNotFound."""
@@ -391,7 +401,18 @@ class ModelIndex:
         return Route(ref.name, former) if former else None
 
     def _jobs_called(self, name: str) -> list[JobLocation]:
-        return [job for job in live(self.jobs) if is_called(job, name)]
+        return [job for job in live(self.jobs) if is_called(job, name) and self._may_take(job, name)]
+
+    def _may_take(self, job: JobLocation, name: str) -> bool:
+        """Whether a job that is called so gets a name that this site may have given to a model (rule 5)."""
+        if not job.is_foreign or name == job.job:
+            return True
+        if any(words(alias) == words(name) for alias in self.aliases):
+            return any(is_model_name(job_name(target), job.names[-1]) for target in self._aliased(name))
+        return is_model_name(name, job.names[-1]) or not is_among(name, (*self.literal, *self.files, *self.folders))
+
+    def _aliased(self, name: str) -> list[str]:
+        return [target for alias, target in self.aliases.items() if words(alias) == words(name)]
 
     def _jobs_serving(self, ref: ModelRef) -> list[JobLocation]:
         """The live jobs that take new requests for a name (rules 5 to 7)."""
@@ -424,13 +445,14 @@ class ModelIndex:
         source = self._local_path(parse(job.path))
         is_of_file = source is not None and source.path == local.path
         is_of_another = source is not None and bool(source.listed) and not is_of_file
-        is_named = is_of_file or (_is_own_name(job, ref.name) and not is_of_another)
+        is_named = is_of_file or (_is_own_name(job, ref.name) and self._may_take(job, ref.name) and not is_of_another)
         # Another peer's job that is still inspecting its files will soon say what they are.
         is_unknown = not job.fingerprint.sampled and (job.own or bool(job.lacking) or job.state != JobState.PLANNING)
         is_namesake = is_named and not (is_of_file or has_same_content) and _has_same_suffix(job, local.listed)
-        if is_namesake and job.own and job.usable and not is_exact:
+        if is_namesake and job.own and job.usable and not (is_exact or job.is_foreign):
             return _Fit.NAMESAKE
-        if is_among(ref.name, (*job.names[:-1], *job.adapters)) or (is_named and (has_same_content or is_unknown)):
+        is_given = is_among(ref.name, (*job.names[:-1], *job.adapters)) and (has_same_content or not job.is_foreign)
+        if is_given or (is_named and (has_same_content or is_unknown)):
             return _Fit.PRESENT
         if has_same_content and is_exact and (job.own or is_called(job, local.listed or job_name(local.path))):
             return _Fit.PRESENT
@@ -538,7 +560,7 @@ def job_name(model: str) -> str:
 
 def is_called(job: JobLocation, name: str) -> bool:
     """Whether `name` is a job's id, or one of its names or adapters (rule 5)."""
-    return _is_own_name(job, name) or is_among(name, job.adapters)
+    return _is_own_name(job, name) or bool(adapter_called(job, name))
 
 
 def job_of_same_weights(name: str, roots: Mapping[str, str], jobs: Iterable[JobLocation]) -> JobLocation | None:
@@ -555,7 +577,7 @@ def job_of_same_weights(name: str, roots: Mapping[str, str], jobs: Iterable[JobL
 
 def adapter_called(job: JobLocation, name: str) -> str:
     """The job's adapter that a request for the model `name` chooses; empty if it chooses none."""
-    if _is_own_name(job, name):
+    if not job.adapters or _is_own_name(job, name) or (job.is_foreign and _is_public(name)):
         return ""
     return next((adapter for adapter in job.adapters if is_among(name, [adapter])), "")
 
@@ -581,8 +603,38 @@ def _is_own_name(job: JobLocation, name: str) -> bool:
     """Whether `name` means the job itself, and not one of its adapters."""
     if is_path(name):
         return name in (job.path, *job.names)
+    if job.is_foreign and _is_public(name):
+        return _serves_public(job, name)
     is_cut = job.names[-1].startswith(_CUT) and not job.own and name.endswith(job.names[-1].removeprefix(_CUT))
     return is_cut or is_among(name, (job.job, job.path, *job.names)) or is_model_name(name, job.names[-1])
+
+
+@lru_cache(maxsize=1024)
+def is_in_catalog(name: str) -> bool:
+    """Whether the catalog has a short name, in any spelling and with any quantisation."""
+    return "/" not in name and entry_called(split_quantisation(name.removesuffix(LATEST))[0]) is not None
+
+
+def _is_public(name: str) -> bool:
+    """Whether a name means the same model at every site: it is a hub name, or the catalog has it."""
+    return bool(repository_of(name)) or is_in_catalog(name)
+
+
+def _serves_public(job: JobLocation, name: str) -> bool:
+    """Whether a foreign job's own model is what a hub name, or a name of the catalog, means (rule 5)."""
+    model = job.names[-1]
+    if repository_of(name):
+        return is_among(name, [model])
+    base = split_quantisation(name.removesuffix(LATEST))[0]
+    entry = entry_called(base)
+    if entry is None or not is_model_name(name, model):
+        return False
+    if repository_of(model):
+        return is_among(repository_of(model), (entry.model, entry.gguf))
+    is_checkpoint = (
+        is_among(base, [last_part(entry.model)]) and 1 / _SAME_SIZE < job.billions / entry.billions < _SAME_SIZE
+    )
+    return job.is_shared or is_checkpoint or (name == model and is_gguf(name))
 
 
 def _has_same_suffix(job: JobLocation, name: str) -> bool:

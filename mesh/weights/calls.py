@@ -90,6 +90,8 @@ class AdmitToModel(ChildRequest[bytes]):
     ticket: Admission
     root: bytes
     relay: bool = False
+    #: Whether the hub may see this site's token.
+    with_token: bool = False
 
 
 class AdmitToFile(ChildRequest[bytes]):
@@ -120,6 +122,8 @@ class FetchModel(ChildRequest[FetchedModel]):
     origin: bytes = b""
     spare: bool = False
     elsewhere: Elsewhere = ()
+    #: Whether the hub may see this site's token.
+    with_token: bool = False
 
 
 class FetchFile(ChildRequest[bytes]):
@@ -212,6 +216,9 @@ class ReadHubFiles(ChildRequest[HubSurvey]):
     files: Sequence[int]
     download: bool
     elsewhere: Elsewhere = ()
+    #: Whether the hub may see this site's token, and whether files in the Hugging Face cache may be read.
+    with_token: bool = False
+    reads_cache: bool = True
 
 
 class _Event(Struct, tag=True):

@@ -47,8 +47,8 @@ class RequestHandler:
                 return await store.scan(number, path, name)
             case calls.GetAddress():
                 return store.channels.address
-            case calls.AdmitToModel(ticket, root, relay):
-                return store.admit(ticket, root, relay=relay)
+            case calls.AdmitToModel(ticket, root, relay, with_token):
+                return store.admit(ticket, root, relay=relay, with_token=with_token)
             case calls.AdmitToFile(ticket, path, manifest, root):
                 return store.files.admit(ticket, path, manifest, root)
             case calls.FetchModel():

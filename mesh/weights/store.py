@@ -202,13 +202,13 @@ class Store:
             row["hub"] = True
         return row
 
-    def _holding(self, root: bytes, relay: bool) -> BlockHolder:
+    def _holding(self, root: bytes, relay: bool, with_token: bool) -> BlockHolder:
         if (local := self._own.find(root)) is not None:
             return local
         cached = self._cache.models.get(root)
         if cached is None or cached.is_staged:
             raise ModelMissing(f"nothing of the model {root.hex()[:12]} is here")
-        return self.hub.relayed(cached) if relay else cached
+        return self.hub.relayed(cached, with_token=with_token) if relay else cached
 
     # -- requests
 
@@ -227,9 +227,9 @@ class Store:
     def _verifying(self, number: int) -> Progress:
         return lambda done, total: self._emit(BytesDone(number, done, total, verifying=True))
 
-    def admit(self, ticket: Admission, root: bytes, *, relay: bool = False) -> bytes:
+    def admit(self, ticket: Admission, root: bytes, *, relay: bool = False, with_token: bool = False) -> bytes:
         """Register a ticket for a model's blocks. See `Channels.admit`."""
-        return self.channels.admit(partial(self._holding, root, relay), ticket)
+        return self.channels.admit(partial(self._holding, root, relay, with_token), ticket)
 
     async def fetch(self, number: int, request: FetchModel) -> FetchedModel:
         """Find or fetch a model. Unless they are spare, its blocks stay until `release(number)`. Raises ModelError."""
@@ -262,7 +262,7 @@ class Store:
     async def _download(self, number: int, request: FetchModel, mine: Sequence[LocalModel]) -> FetchedModel:
         root, cached = request.root, self._cache.find(request.root)
         listing = _listing(request.origin) or (None if cached is None else cached.origin)
-        has_hub = self.hub.online and listing is not None
+        has_hub = self.hub.reaches(listing, with_token=request.with_token)
         if request.alone and not (has_hub and cached is not None):
             raise ModelError(f"no site sends the weights of {request.name}", reason=NO_SOURCE)
         folder, content = Path(), ""
@@ -284,7 +284,7 @@ class Store:
             if listing is not None and model.origin is None and describes(listing, manifest):
                 model.set_origin(listing)
             await copy_shared(model, needed, mine, self._verifying(number))
-            hub = self.hub.origin(number, manifest, listing)
+            hub = self.hub.origin(number, manifest, listing, with_token=request.with_token)
             if has_hub and hub is None:
                 fetch.lose_origin("its files at the hub are others")
             with self.hub.measuring(None if request.spare else hub):

@@ -46,7 +46,8 @@ def test_a_guest_is_served_and_counted_and_a_home_keeps_its_hours_through_a_rest
         return json.loads(subprocess.check_output(command, cwd=tmp_path, env=variables, timeout=WAIT_S))
 
     counts = ("prompt_tokens", "completion_tokens")
-    sites = [SiteSpec("hub", ("none",)), SiteSpec("kim", ("cpu,threads=1,memory=1GiB,flops=50e9,bandwidth=10e9",))]
+    device, shared = "cpu,threads=1,memory=1GiB,flops=50e9,bandwidth=10e9", {"model_stores": [str(tiny_gguf.parent)]}
+    sites = [SiteSpec("hub", ("none",)), SiteSpec("kim", (device,), settings=shared)]
     with Friends(sites, http=True, settings={"download_drafts": False, "probes": False}) as fleet:
         until(have_met)
         run("kim", "submit", str(tiny_gguf))

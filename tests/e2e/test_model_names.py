@@ -21,6 +21,7 @@ def test_a_model_of_the_hubs_cache_is_listed_run_stopped_and_removed_by_its_shor
 ):
     home = tmp_path / "hub" / f"models--{LLAMA.replace('/', '--')}"
     snapshot = shutil.copytree(tiny, home / "snapshots" / COMMIT)
+    (home / ".downloaded").touch()  # as by `mesh pull`
     (home / "refs").mkdir()
     (home / "refs" / "main").write_text(COMMIT)
     settings = json.loads((snapshot / "tokenizer_config.json").read_text())

@@ -33,13 +33,13 @@ def info(tmp_path):
     model = write(tmp_path / "models" / "Qwen3-32B-Q4_K_M.gguf", 20 * GB)
     folder = write(tmp_path / "cache" / "3f9a" / "config.json", 2).parent
     (folder / "model.gguf").symlink_to(model)
-    return ModelInfo(GGUF, folder, frozenset(), path=str(folder))
+    return ModelInfo(GGUF, folder, frozenset(), path=str(folder), is_private=True)
 
 
 def search(held=None, *, downloads=False, hub=(), incomplete=(), ask_to_hash=None):
     local = LocalModels("a", withhold=(), publish=lambda entry: None, held=lambda: held or {})
     local.alive = lambda site: True
-    local.hub_changed(dict(hub))
+    local.hub_changed(dict(hub), (), {})
     names = SimpleNamespace(is_at_hub=lambda name: name in incomplete)
     return DraftSearch(local, names, downloads=downloads, trusted=lambda site: site != "evil", ask_to_hash=ask_to_hash)
 
@@ -69,6 +69,13 @@ async def test_smaller_relatives_beside_a_gguf_file_are_found(info, tmp_path):
 async def test_complete_models_of_the_hubs_cache_are_found(info):
     hub = {"Qwen/Qwen3-0.6B": GB, "Qwen/Qwen3-1.7B": GB, "google/gemma-3-1b-it": GB}
     assert await found(search(hub=hub, incomplete={"Qwen/Qwen3-1.7B"}), info) == {"Qwen3-0.6B": {"a"}}
+
+
+async def test_private_files_draft_only_at_their_home_and_only_for_a_private_model(info, tmp_path):
+    write(tmp_path / "models" / "Qwen3-0.6B-Q8_0.gguf", GB)
+    searching = search({"b": {"models": [of_folder("Qwen3-0.6B-Q8_0", GB)]}}, hub={"Qwen/Qwen3-1.7B": GB})
+    assert [(each.is_private, each.sites) for each in await searching.candidates(info)] == [(True, {"a"})] * 2
+    assert await found(searching, replace(info, is_private=False)) == {"Qwen3-0.6B-Q8_0": {"b"}}
 
 
 async def test_only_the_catalog_names_downloads_and_only_where_they_are_allowed(info):

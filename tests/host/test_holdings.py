@@ -1,5 +1,7 @@
 """What sites tell of their models is read with bounds, and shown as it was told."""
 
+from pathlib import Path
+
 import msgpack
 import pytest
 
@@ -62,7 +64,7 @@ def test_a_number_in_the_place_of_bytes_takes_no_memory():
 def test_the_disk_is_asked_once_for_the_size_of_a_folder(monkeypatch):
     asked, published = [], []
     monkeypatch.setattr("mesh.daemon.host.weights.local_models.size_of", lambda path: asked.append(path) or 7)
-    local = LocalModels("a", withhold=(), publish=published.append, held=dict)
+    local = LocalModels("a", withhold=(), publish=published.append, held=dict, folders=[Path("/")])
     for path in ("/one", "/two", "/three"):
         local.note_opened(path, path[1:])
     assert asked == ["/one", "/two", "/three"]

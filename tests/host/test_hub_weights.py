@@ -2,7 +2,7 @@
 
 import json
 import threading
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -11,21 +11,27 @@ import pytest
 import trio
 from safetensors.numpy import load_file, save
 
+from mesh.common.codec import encode
 from mesh.daemon.host.requests import check
+from mesh.daemon.host.weights.contents import WeightsOffer
+from mesh.daemon.host.weights.holdings import read_layers
 from mesh.daemon.host.weights.hub_models import Downloader, share_out
 from mesh.daemon.host.weights.opening import open_weights
 from mesh.daemon.jobs.fetch import ignore_progress
+from mesh.daemon.jobs.ids import new_id
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import unheard
 from mesh.daemon.owner.job import OwnedJob
-from mesh.errors import MeshError, ModelError, RequestError
+from mesh.errors import MeshError, ModelError, NotAllowed, RequestError
 from mesh.models.hub import HubName, snapshot
 from mesh.models.pooling import pooling_settings
 from mesh.models.remote.outline import fetch_outline, find_outline, prune_outlines
-from mesh.models.resolve import resolve
+from mesh.models.resolve import pull_model, resolve
+from mesh.names import hub_cache
 from mesh.protocol.assignment import Assignment
-from mesh.weights.calls import RemoveModels
+from mesh.weights.calls import GetAddress, RemoveModels
 from mesh.weights.hub.hashing import HashBook
+from mesh.weights.hub.listings import listing_of
 from mesh.weights.hub.staging import provisional_manifest
 from mesh.weights.scan import scan
 from mesh.wire.v1 import peer_pb2
@@ -37,6 +43,7 @@ from transport.place import LOOPBACK
 ID, MIB = "Org/Model", 1 << 20
 LAYERS, SIZE = 8, 16 * MIB
 FIRST, SECOND = "model-1.safetensors", "model-2.safetensors"
+JOB = new_id("a", lambda size: "0" * 2 * size)
 HALVES = {"a": (0, 4), "b": (4, 8)}
 
 
@@ -61,7 +68,7 @@ class Sites:
 
     def __init__(self, stack, folder):
         self._stack, self._folder = stack, folder
-        self.weights, self.held, self.old = {}, {}, set()
+        self.weights, self.held, self.old, self.live = {}, {}, set(), {JOB}
 
     async def start(self, site, *, limit=12 * MIB, models=None, trust=("*",), rate=0):
         home = self._folder / site
@@ -88,6 +95,7 @@ class Sites:
             alive=lambda site: True, recent=lambda: SimpleNamespace(links=()), via=lambda one, other: ""
         )
         weights.attach(view, self._peer)
+        weights.sharing.live_jobs, weights.sharing.owns = self.live.copy, lambda job: site == "a"
 
     def _peer(self, site):
         async def hub_files(request, listener):
@@ -106,7 +114,7 @@ class Sites:
         await self.weights[owner].download(
             self.content, {site: [self.part(each)] for site, each in layers.items()}, listener_of
         )
-        self.offer = await self.weights[owner].offer(ID, self.content)
+        self.offer = await self.weights[owner].offer(ID, self.content, job=JOB)
 
     def part(self, layers):
         return Assignment.from_dict({**assignment(*layers, LAYERS), "model": ID, "content": self.content})
@@ -173,11 +181,91 @@ async def test_blocks_come_from_the_hub_where_the_site_that_has_them_is_slow(hub
     async with sites(tmp_path) as s:
         await s.start("a", rate=MIB // 2)
         s.content = (await s.weights["a"].inspect(ID)).content
-        s.offer, s.content = await s.weights["a"].offer(ID, s.content), "as on another machine"
+        s.offer, s.content = await s.weights["a"].offer(ID, s.content, job=JOB), "as on another machine"
         monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "empty"))
         await s.start("b")
         await s.check("b", HALVES["b"], hub.folder)
         assert 0 < hub.weights_sent() < SIZE
+
+
+async def test_a_sites_token_serves_only_the_jobs_that_were_submitted_there(hub, tmp_path, monkeypatch):
+    hub.gated, hub.token = {ID}, "hf_right"
+    async with sites(tmp_path) as s:
+        for site, token in (("b", "hf_other"), ("a", hub.token)):
+            monkeypatch.setenv("HF_TOKEN", token)
+            await s.start(site)
+            await s.weights[site].store.ensure_running()
+        await s.download(HALVES)
+        for site, layers in HALVES.items():
+            await s.check(site, layers, hub.folder)
+        assert "hf_other" not in str(hub.requests)
+        # Neither does a relay with it for a job that has ended, nor for one that it does not know.
+        hub.requests.clear()
+        s.live.clear()
+        await s.weights["b"].store.call(RemoveModels([scan(hub.folder, ID).root]), 10)
+        with trio.move_on_after(1) as starved:
+            await s.check("b", HALVES["b"], hub.folder)
+        assert starved.cancelled_caught and not hub.requests
+
+
+async def test_a_repository_that_another_program_has_downloaded_stays_at_home(hub, tmp_path):
+    home = resolve(ID).parent.parent
+    assert hub_cache.downloaded(home.parent) == {ID: home}
+    (home / ".downloaded").unlink()
+    assert not hub_cache.downloaded(home.parent)
+    async with sites(tmp_path, "a") as s:
+        request = peer_pb2.HubFilesRequest(name=ID, listing=listing_of(snapshot(ID)).packed(), files=[0, 1])
+        for own in (False, True):
+            (event,) = await s.weights["a"].hub_models.answer(request, ignore_progress, own=own)
+            assert list(event.cached) == [0, 1] * own
+        with pytest.raises(NotAllowed, match="does not share"):
+            s.weights["a"].names.check(ID, administrator=False)
+        with pytest.raises(ModelError, match="does not share"):
+            await s.weights["a"].inspect(ID, is_foreign=True)
+    (home / ".public").write_bytes(b"")  # as release 0.6 has left it
+    assert hub_cache.downloaded(home.parent)
+    (home / ".public").rename(home / ".gated")
+    assert not hub_cache.downloaded(home.parent)
+    pull_model(ID)
+    assert hub_cache.downloaded(home.parent)
+
+
+async def test_a_private_file_and_its_copies_go_only_to_the_sites_of_its_live_job(hub, tmp_path):
+    async def is_sent(site, key):
+        with suppress(NotAllowed):
+            return bool(await s.weights[site].ticket(peer_pb2.WeightsRequest(root=root, site="c", job_key=key)))
+        return False
+
+    root = scan(hub.folder, ID).root
+    async with sites(tmp_path, "a", "b", "c") as s:
+        s.content = (await s.weights["a"].inspect(str(hub.folder))).content
+        s.offer, s.content = await s.weights["a"].offer(ID, s.content, job=JOB), "as on another machine"
+        await s.check("b", HALVES["b"], hub.folder)
+        key = WeightsOffer.read(s.offer).key
+        assert [await is_sent(site, each) for site in "ab" for each in (key, b"")] == [True, False] * 2
+        assert ID not in str(s.held) and root not in encode(s.held)
+        assert [read_layers(s.weights[site].local.entries()["b"], root) for site in "abc"] == [[(4, 8)]] * 2 + [None]
+        for site in "ab":
+            with pytest.raises(ModelError, match="no site shares"):
+                await s.weights[site].inspect(f"root:{root.hex()}")
+    async with sites(tmp_path, "a", "b") as s:
+        assert [await is_sent(site, key) for site in "ab"] == [True] * 2
+        s.live.clear()
+        assert [await is_sent(site, key) for site in "ab"] == [False] * 2
+        assert not s.weights["b"].local.describe() and not s.weights["b"].local.holdings(private=True)[0]["models"]
+
+
+async def test_a_copy_that_release_0_6_has_left_is_private_until_a_site_lists_it(hub, tmp_path):
+    async with sites(tmp_path, "a", "b") as s:
+        await s.download(HALVES)
+        await s.check("b", HALVES["b"], hub.folder)
+    for site in "ab":
+        (tmp_path / site / "weights" / "sharing").unlink()
+    async with sites(tmp_path, "a", "b") as s:
+        for site, listed in (("b", []), ("a", [ID]), ("b", [ID])):  # a has the outline, so it has downloaded it
+            await s.weights[site].store.call(GetAddress(), 10)
+            await s.weights[site].note_downloads()
+            assert [row["name"] for row in s.held[site]["models"]] == listed
 
 
 async def interrupt(s, hub, layers, stop):
@@ -319,7 +407,9 @@ async def test_a_default_prompt_reaches_other_sites_and_the_root_of_release_0_2_
     (hub.folder / "config_sentence_transformers.json").write_text(
         '{"prompts": {"q": "q: "}, "default_prompt_name": "q"}'
     )
-    async with sites(tmp_path, "a", "b") as s:
+    async with sites(tmp_path) as s:
+        await s.start("a", models=tmp_path)
+        await s.start("b")
         a, b = s.weights.values()
         info = await a.inspect(str(hub.folder))
         await a.offer(ID, info.content)

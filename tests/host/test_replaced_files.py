@@ -37,6 +37,7 @@ async def test_the_former_root_is_never_announced_with_the_new_fingerprint(tmp_p
     folder, entries = write_folder(tmp_path / "m", layers=1, rows=1), []
     file = folder / "model.safetensors"
     async with site(tmp_path, store=Store(), publish=entries.append) as home:
+        home.weights.local.hub_changed({}, (), {"own/m": folder})  # so that it is shared
         former = await home.weights.refresh_fingerprint("m", str(folder))
         home.weights.local.store_changed([stored(folder, cached=False)], {})
         if was_missing:

@@ -21,7 +21,7 @@ from tests.support.host.site_weights import OTHER, ROOT, FakeStore, site
 from tests.support.weights.weight_models import assignment, write_folder
 from topology.snapshot import Snapshot
 
-OFFER = WeightsOffer(ROOT, "m", "owner", ("owner",), revision="abcdef").packed()
+OFFER = WeightsOffer(ROOT, "m", "owner", ("owner",), revision="abcdef", job=assignment(0, 4)["job"], key=b"k").packed()
 
 
 def shard(model, content=""):

@@ -555,7 +555,7 @@ def lacking_the_model(monkeypatch, hashing_s):
 
     hashed_at = trio.current_time() + hashing_s
 
-    async def offer(self, model, content, progress):
+    async def offer(self, model, content, progress, job):
         await trio.sleep_until(hashed_at)
         return b"offer"
 

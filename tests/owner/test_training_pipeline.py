@@ -65,7 +65,7 @@ async def plan(*arguments, **more):
         raise TopologyError(str(error)) from None
 
 
-async def offer(model, content, progress):
+async def offer(model, content, progress, job):
     return b"offer"
 
 

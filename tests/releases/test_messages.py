@@ -10,10 +10,10 @@ from tests.support.releases.messages import samples
 
 #: By release, the messages with fields that it skips.
 GROWN = {
-    "668d916b": {"succession 0", "pipe 5"},
-    "e5b12e31": {"succession 0", "pipe 5"},
-    "628a1d87": {"succession 0"},
-    PREVIOUS_RELEASE: set(),
+    "668d916b": {"succession 0", "pipe 5", "peers 1"},
+    "e5b12e31": {"succession 0", "pipe 5", "peers 1"},
+    "628a1d87": {"succession 0", "peers 1"},
+    PREVIOUS_RELEASE: {"peers 1"},
 }
 PINNED = {release: json.loads((Path(__file__).parent / release / "messages.json").read_text()) for release in GROWN}
 SAMPLES = samples()

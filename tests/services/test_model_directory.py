@@ -12,6 +12,7 @@ from mesh.daemon.host.weights.holdings import of_folder
 from mesh.daemon.host.weights.local_models import LocalModels
 from mesh.daemon.host.weights.names import ModelNames
 from mesh.daemon.host.weights.published import PublishedModels
+from mesh.daemon.jobs.ids import new_id
 from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.jobs.rights import Rights, User
 from mesh.daemon.jobs.sleepers import NoSleepers
@@ -66,7 +67,7 @@ async def test_a_site_whose_gossip_entries_are_full_still_lists_its_hub_cache(tm
         raise ValueError("a site may publish 65536 bytes in all")
 
     monkeypatch.setattr(hub_cache, "cached_models", lambda cache: [hub_cache.HubCacheModel("own/parrot", 1, ())])
-    (site, *_) = (await directory(tmp_path, publish=full).describe())["sites"]
+    (site, *_) = (await directory(tmp_path, publish=full).describe(ADMIN))["sites"]
     assert [row["name"] for row in site["models"]] == ["own/parrot"] and "65536 bytes" in caplog.text
 
 
@@ -79,7 +80,7 @@ async def test_an_opened_gguf_model_resolves_to_its_file_and_not_to_a_hash(tmp_p
 
 
 async def test_the_name_of_another_users_job_changes_no_short_name(tmp_path):
-    job = OwnedJob("j", "bob/own", "auto", {}, "here", names=["gpt2"], rights=Rights("bob"))
+    job = OwnedJob(new_id("here"), "bob/own", "auto", {}, "here", names=["gpt2"], rights=Rights("bob"))
     found = directory(tmp_path, jobs=[job])
     assert await found.resolve("gpt2", BOB) == "bob/own"
     assert await found.resolve("gpt2", ADA) == "openai-community/gpt2"
@@ -204,7 +205,8 @@ LONG, FILE = "an-organisation/" + "long-" * 9 + "GGUF", "m-" * 40 + "Q4_0.gguf"
 
 def drafted_by(name):
     """A job whose plan has chosen a draft model by itself."""
-    plan = SimpleNamespace(model=SimpleNamespace(drafting=SimpleNamespace(name=name), adapters=()))
+    sizes = {"vocab": 1, "hidden": 1, "tied_embeddings": True, "layers": 1, "layer_parameters": 1}
+    plan = SimpleNamespace(model=SimpleNamespace(drafting=SimpleNamespace(name=name), adapters=(), **sizes))
     return OwnedJob("j", "other/large", "auto", {}, "here", plan=plan)
 
 
@@ -249,7 +251,7 @@ async def test_a_held_model_has_the_name_that_its_job_gets(tmp_path, is_blob, na
 async def test_a_model_fits_the_memory_that_idle_models_give_up(tmp_path, priority, fits):
     found = directory(tmp_path, remote=["gull"])
     found._view.running = lambda: {"j": ("lima", RunningJob("j", priority, {"lima/cpu0": 10}))}
-    listed = listing((), await found.describe(), 0)
+    listed = listing((), await found.describe(ADMIN), 0)
     assert (listed["free_bytes"], listed["models"][0]["fits"]) == (0, fits)
 
 
@@ -276,33 +278,37 @@ def test_a_model_is_listed_with_the_size_of_its_weights_and_not_of_what_was_made
     (kept / "model.gguf").symlink_to(file)
     for name in ("config.json", "tokenizer.json"):
         (kept / name).write_text("{}")
-    lima = LocalModels("lima", withhold=(), publish=lambda entry: None, held=dict)
+    lima = LocalModels("lima", withhold=(), publish=lambda entry: None, held=dict, folders=[tmp_path])
     lima.note_opened(str(kept), "gull")
     assert [row["bytes"] for row in listing((), {"sites": lima.holdings()}, 0)["models"]] == [1000]
 
 
 async def test_a_site_without_pytorch_knows_which_models_of_another_site_need_it(tmp_path, monkeypatch):
     held = {}
-    lima = LocalModels("lima", withhold=(), publish=lambda entry: held.update(lima=entry), held=dict)
+    lima = LocalModels(
+        "lima", withhold=(), publish=lambda entry: held.update(lima=entry), held=dict, folders=[tmp_path, SMOLLM]
+    )
     for name, file in ("parrot", "model.safetensors"), ("gull", "model.gguf"):
         (tmp_path / name).mkdir()
         (tmp_path / name / file).touch()
         lima.note_opened(str(tmp_path / name), name)
     lima.note_opened(str(SMOLLM), "converted")
-    lima.hub_changed({"own/tern": 1, "own/tern-GGUF:Q4_0": 1, "own/llama": 1}, ["own/llama"])
+    downloaded = dict.fromkeys(("own/tern", "own/tern-GGUF", "own/llama"), tmp_path / "hub")
+    lima.hub_changed({"own/tern": 1, "own/tern-GGUF:Q4_0": 1, "own/llama": 1}, ["own/llama"], downloaded)
     found = directory(tmp_path)
     found._weights.local._held = lambda: held
     assert not found.lacking_pytorch()
     monkeypatch.setattr("mesh.daemon.services.model_directory.has_pytorch", lambda: False)
-    rows = listing((), await found.describe(), 0)["models"]
+    rows = listing((), await found.describe(ADMIN), 0)["models"]
     assert {row["name"] for row in rows if row["needs_pytorch"]} == found.lacking_pytorch() == {"parrot", "own/tern"}
 
 
 @pytest.mark.parametrize(("is_awake", "listed_at_s", "waited_s"), [(True, 3, 3), (True, 99, LISTING_S), (False, 3, 0)])
 async def test_a_site_that_has_just_woken_gets_time_to_list_its_model(autojump_clock, is_awake, listed_at_s, waited_s):
-    names = SimpleNamespace(elsewhere=lambda model: [("lima", {})] if trio.current_time() >= listed_at_s else [])
+    lima = {"site": "lima", "models": [{"name": "parrot"}]}
+    local = SimpleNamespace(holdings=lambda private: [lima] * (trio.current_time() >= listed_at_s))
     view = SimpleNamespace(alive=lambda site: is_awake)
-    models = ModelDirectory([], SimpleNamespace(names=names), view, dict, models=None, aliases={})
+    models = ModelDirectory([], SimpleNamespace(local=local), view, dict, models=None, aliases={})
     await models.wait_listed("parrot", {"lima"})
     assert trio.current_time() == waited_s
 

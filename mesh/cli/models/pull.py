@@ -29,6 +29,7 @@ def pull(
 
     It needs no peer, and resumes where an earlier attempt stopped. A model need not be pulled to run: each site
     downloads the layers that it computes. Pull one to work offline, or to give it to sites without access to the hub.
+    It shares the repository with the other sites, also if another program had downloaded it.
 
     Example: mesh pull smollm2:135m
     """

@@ -12,7 +12,7 @@ from starlette.responses import JSONResponse, Response
 
 from mesh.daemon.dashboard.bodies import check_origin, read_body
 from mesh.daemon.http.middleware import AuthenticatedRequest
-from mesh.daemon.trust.guard import may_call
+from mesh.daemon.trust.guard import may_call, user_of
 from mesh.errors import DeadlineExceeded, RequestError
 from mesh.names.listing import listing, usable_bytes
 from mesh.protocol.values import JobStatus
@@ -35,7 +35,7 @@ class ModelControls:
 
     async def list(self, call: AuthenticatedRequest) -> Response:
         """The document of `mesh list --json`, and whether the caller's role `may_start` and stop models."""
-        held = {} if self._directory is None else await self._directory.describe()
+        held = {} if self._directory is None else await self._directory.describe(user_of(call.caller, self._view.site))
         statuses = self._service.statuses()
         for status in statuses:
             status.ClearField("plan_json")  # it is large, and not needed here

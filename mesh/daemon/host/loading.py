@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 class ModelFiles(Protocol):
     """The methods of `mesh.daemon.host.weights.weights.SiteWeights` that get a job's files to its shards."""
 
-    async def offer(self, model: str, content: str, progress: ProgressListener) -> bytes: ...
+    async def offer(self, model: str, content: str, progress: ProgressListener, job: str) -> bytes: ...
 
     def place(
         self, a: Assignment, offer: bytes, progress: ProgressListener, *, cut: bool = True, spare: bool = False

@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 from mesh import compat
 from mesh.common.codec import convert, decode
 from mesh.daemon.host.prefixes import MAX_ENTRY_BYTES, MAX_PATHS
+from mesh.daemon.host.weights.sharing import KEY_BYTES
 from mesh.daemon.jobs.appointments import MAX_APPOINTMENT_BYTES
 from mesh.errors import NotAllowed, RequestError
 from mesh.gossip.config import MAX_COUNTER, MAX_STREAM_BYTES
@@ -93,6 +94,7 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         "data": FieldBounds(0, 2 * MAX_STREAM_BYTES),  # gossip has the exact bound
         "hello": FieldBounds(0, 256),
         "key": FieldBounds(32, 32),
+        "job_key": FieldBounds(0, KEY_BYTES),
         "cache_key": FieldBounds(0, 64),
         "root": FieldBounds(32, 32),
         "sampling": FieldBounds(0, MAX_SAMPLING_BYTES),

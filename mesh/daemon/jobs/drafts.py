@@ -22,6 +22,8 @@ class DraftCandidate(NamedTuple):
     likeness: float = 1.0
     #: The sites that have all of its files. Empty for one that has to come from the hub.
     sites: frozenset[str] = frozenset()
+    #: See `ModelInfo.is_private`. No job has named it, so it drafts only at this site.
+    is_private: bool = False
 
 
 class Drafters(Protocol):

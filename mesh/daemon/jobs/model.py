@@ -57,6 +57,8 @@ class ModelInfo:
     fingerprint: Fingerprint = UNKNOWN
     #: Whether this site's `withhold` keeps the weights from other sites.
     is_withheld: bool = False
+    #: Whether it is one of this site's private files: see `mesh.daemon.host.weights.sharing`.
+    is_private: bool = False
     #: Whether the weights can be fetched from Hugging Face.
     is_at_hub: bool = False
     #: Whether their repository there is gated or private, or may be.

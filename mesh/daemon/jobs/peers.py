@@ -214,7 +214,7 @@ class ClusterView(Protocol):
         """Whether a site has workers of a ring, running or parked. True for a site that does not publish that."""
         ...
 
-    async def offer(self, model: str, content: str, progress: ProgressListener) -> bytes:
+    async def offer(self, model: str, content: str, progress: ProgressListener, job: str = "") -> bytes:
         """Build the weights offer (`PrepareRequest.weights`) that lets a site verify or fetch this model `content`.
 
         Raises ModelError.
@@ -279,10 +279,12 @@ async def load_shard(
         try:
             return await peer.prepare(request, report)
         except ModelMissing:
-            request.weights = await view.offer(part.model, part.content, hashing)
+            request.weights = await view.offer(part.model, part.content, hashing, request.job)
             if (draft := part.draft or part.head_file) is not None:
-                request.draft_weights = await view.offer(draft.model, draft.content, hashing)
-            request.adapter_weights[:] = [await view.offer(name, content, hashing) for name, content in part.adapters]
+                request.draft_weights = await view.offer(draft.model, draft.content, hashing, request.job)
+            request.adapter_weights[:] = [
+                await view.offer(name, content, hashing, request.job) for name, content in part.adapters
+            ]
         return await peer.prepare(request, report)
 
 

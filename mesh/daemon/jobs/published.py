@@ -31,6 +31,8 @@ class PublishedJob(Struct, rename={"granted": "for"}):
 
     model: str = ""
     fingerprint: str = ""
+    #: See `OwnedJob.billions`.
+    billions: Annotated[float, Meta(ge=0, le=1e6)] = 0.0
     draft: str = ""
     adapters: tuple[str, ...] = ()
     state: str = ""

@@ -7,6 +7,7 @@ The bounds are those of the declared types: a figure beyond them is a mistake or
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct
@@ -105,6 +106,14 @@ def read_site(name: str, capabilities: Any, load: Any, weights: Any, *, trusted:
     if weights is not None:
         given["disk"] = _disk(rows, read_disk(weights), shares_spares=load.get("spares") is True)
     return Site(name, devices=devices, drained=drained, trusted=trusted, ggml_shards=True, lossless=lossless, **given)
+
+
+def with_listed(site: Site, weights: Any) -> Site:
+    """A site with only those models that its entry "held" lists by name."""
+    names = {row["name"] for row in read_held(weights)}
+    devices = tuple(replace(each, held=tuple(run for run in each.held if run.model in names)) for each in site.devices)
+    disk = site.disk and replace(site.disk, copies=tuple(each for each in site.disk.copies if each.model in names))
+    return replace(site, devices=devices, disk=disk)
 
 
 def _disk(rows: Iterable[Mapping[str, Any]], figures: Mapping[str, int], *, shares_spares: bool) -> Disk:

@@ -39,7 +39,7 @@ from mesh.daemon.network.nat.paths import (
 from mesh.daemon.network.pairs import links_between, transport_of
 from mesh.daemon.network.path_notes import path_notes
 from mesh.daemon.network.releases import incompatible_sites
-from mesh.daemon.network.site_entries import MALFORMED, as_mapping, read_site, read_sizes
+from mesh.daemon.network.site_entries import MALFORMED, as_mapping, read_site, read_sizes, with_listed
 from mesh.daemon.owner.succession.claims import SUCCEEDED_S, Proves, between_owners, by_id, owned
 from mesh.errors import MeshError, ModelError, PeerBusy, PeerUnreachable
 from mesh.gossip.distances import COORDINATES, LINKS, read_coordinate
@@ -102,7 +102,7 @@ class MeshView:
         gossip: ViewGossip,
         local: PeerCalls,
         dial: Callable[[str, str], RemotePeer] = plain,
-        offer: Callable[[str, str, ProgressListener], Awaitable[bytes]] | None = None,
+        offer: Callable[[str, str, ProgressListener, str], Awaitable[bytes]] | None = None,
         *,
         cut: Collection[str] = (),
         proves: Proves = by_id,
@@ -124,6 +124,8 @@ class MeshView:
         self._relayed: set[tuple[str, str]] = set()
         self._proves = proves
         self._offer = offer
+        #: Completes entries "held", by site: see `LocalModels.recognised`.
+        self.recognised: Callable[[Mapping[str, Any]], Mapping[str, Any]] = lambda entries: entries
         self.site = site
         self._gossip = gossip
         self._local = local
@@ -169,7 +171,7 @@ class MeshView:
     def _sites(self) -> list[Site]:
         present = {member.site for member in self._gossip.members() if member.state in PRESENT} | {self.site}
         present -= self.incompatible().keys()
-        loads, weights = self._gossip.entries("load"), self._gossip.entries(HELD)
+        loads, weights = self._gossip.entries("load"), self.recognised(self._gossip.entries(HELD))
         loads = {**loads, **{site: {"drained": True} for site in self.sleepers.asleep()}}
         self._site_readers = {name: self._site_readers.get(name) or LastResult(read_site) for name in present}
         sites = []
@@ -264,6 +266,11 @@ class MeshView:
             for link in snapshot.links
         )
         return replace(snapshot, links=links, notes=path_notes(self.site, self._published_paths()))
+
+    def without_private_models(self, snapshot: Snapshot) -> Snapshot:
+        """Return a snapshot whose disks and devices have only the models that their sites list."""
+        entries = self._gossip.entries(HELD)
+        return replace(snapshot, sites=tuple(with_listed(site, entries.get(site.name)) for site in snapshot.sites))
 
     def pathless(self) -> list[PairReport]:
         """The pairs of sites that have no path, each with its cause and remedy. They may be some seconds old."""
@@ -494,13 +501,11 @@ class MeshView:
         """
         return self.own_address(site) if self._detours.get(site) == address else address
 
-    async def offer(self, model: str, content: str, progress: ProgressListener) -> bytes:
-        """Build the weights offer, which lets another site verify or fetch this `content` of a model. Raises
-        ModelError.
-        """
+    async def offer(self, model: str, content: str, progress: ProgressListener, job: str = "") -> bytes:
+        """Build the offer that lets a site of `job` verify or fetch this `content` of a model. Raises ModelError."""
         if self._offer is None:
             raise ModelError(f"{self.site} sends no weights: the model {model} must be at every site")
-        return await self._offer(model, content, progress)
+        return await self._offer(model, content, progress, job)
 
     def peer(self, site: str) -> PeerCalls:
         """The `PeerCalls` of a site: local for this site, and over gRPC for any other."""

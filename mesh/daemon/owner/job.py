@@ -25,6 +25,7 @@ from mesh.wire.v1 import mesh_pb2
 from topology.cost.computing import PREFILL_TOKENS
 from topology.placement import is_confined
 from topology.plan import Plan
+from topology.search.drafted import billions
 
 #: Length and number of a job's names: gossip publishes them.
 NAME_CHARACTERS, MAX_NAMES = 64, 4
@@ -95,6 +96,11 @@ class OwnedJob(RingSet):
     def adapter_names(self) -> tuple[str, ...]:
         """The names of the job's LoRA adapters, in the order of their ids. Empty until it has a plan."""
         return () if self.plan is None else tuple(each.name for each in self.plan.model.adapters)
+
+    @property
+    def billions(self) -> float:
+        """The number of its model's parameters in billions, to three digits; 0 until it has a plan."""
+        return 0.0 if self.plan is None else float(f"{billions(self.plan.model):.3g}")
 
     @property
     def draft_name(self) -> str:

@@ -34,7 +34,7 @@ from mesh import compat
 from mesh.common.fair_limiter import FairLimiter
 from mesh.daemon.jobs.drafts import Drafters
 from mesh.daemon.jobs.fetch import HubDownloads
-from mesh.daemon.jobs.ids import job_of_ring, new_id
+from mesh.daemon.jobs.ids import id_is_of, job_of_ring, new_id
 from mesh.daemon.jobs.memory import Claim, Verdict, quota_victims, verdict_on
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
@@ -173,6 +173,8 @@ class Registry:
         self.is_open = is_open
         #: Tells which models only sleeping sites have; None where there are no files.
         self.sources: ModelSources | None = None
+        #: Opens the further models of a job that was submitted at another site.
+        self.foreign_inspector = inspector
         self._workloads = workloads
         self._token_hex = token_hex
         self._site = site
@@ -748,8 +750,10 @@ class Registry:
             how: A `Takeover`, or after a restart the function that prepares the job before its first ring runs.
         """
 
+        others = self._inspector if id_is_of(record.id, self._site) else self.foreign_inspector
+
         async def inspector(model: str) -> ModelInfo:
-            return await (find if model == record.model else self._inspector)(model)
+            return await (find if model == record.model else others)(model)
 
         job = record.job(is_deployed=isinstance(how, Takeover))
         if job.id in self and isinstance(how, Takeover):

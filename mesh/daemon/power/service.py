@@ -12,10 +12,12 @@ from itertools import islice
 from typing import Any, Final
 
 import trio
+from msgspec.structs import replace as replace_fields
 
 from mesh.common.codec import Malformed
 from mesh.common.concurrency import run_all
 from mesh.config import PeerConfig
+from mesh.daemon.host.weights.holdings import HELD
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.jobs.sleepers import Sleeper, full_price, over_budget
 from mesh.daemon.network.view import MeshView
@@ -23,7 +25,7 @@ from mesh.daemon.power.entry import BEAT_S, MAX_FLAWS, POWER, PowerEntry
 from mesh.daemon.power.life import DAY_S
 from mesh.daemon.power.machine import Machine
 from mesh.daemon.power.recipes import Flaw, commands_of, flaw_of
-from mesh.daemon.power.records import SiteRecords
+from mesh.daemon.power.records import SiteRecord, SiteRecords
 from mesh.daemon.power.sleep import Departure, SleepTimer
 from mesh.daemon.power.waker import Waker
 from mesh.errors import MeshError, PlanError, RequestError
@@ -31,7 +33,7 @@ from mesh.gossip import Gossip
 from mesh.identity.users.quota import UNBOUNDED, Quota
 from mesh.wire.v1 import peer_pb2
 from topology.network.reach import possible_relays
-from topology.snapshot import Snapshot
+from topology.snapshot import Site, Snapshot
 
 logger = logging.getLogger(__name__)
 
@@ -278,7 +280,7 @@ class Power:
         is_there = self._view.alive(name) and not (power.is_asleep or state.is_waking)
         if record is None or is_there or self.records.is_up(name):
             return None
-        if (site := record.site(name, trusted=self._view.trusts(name))) is None:
+        if (site := self._site_of(name, record)) is None:
             return None
         obstacle = state.obstacle
         if not (state.seen_at or obstacle or state.is_waking or (power.is_asleep and not power.is_preempted)):
@@ -301,10 +303,16 @@ class Power:
             return replace(sleeper, obstacle="it has a price, and no `sleep_command` with which it would stop again")
         return sleeper
 
+    def _site_of(self, name: str, record: SiteRecord) -> Site | None:
+        """A recorded site as plans see it."""
+        held = self._view.recognised({name: record.entries.get(HELD)})[name]
+        record = replace_fields(record, entries={**record.entries, HELD: held})
+        return record.site(name, trusted=self._view.trusts(name))
+
     def added(self, snapshot: Snapshot, names: Collection[str]) -> Snapshot:
         """See `SleepingSites.added`."""
         records = {name: record for name in names if (record := self.records.get(name)) is not None}
-        woken = [site for name, each in records.items() if (site := each.site(name, trusted=self._view.trusts(name)))]
+        woken = [site for name, each in records.items() if (site := self._site_of(name, each))]
         sites = {site.name: site for site in (*snapshot.sites, *woken)}
         known = (link for record in records.values() for link in record.links)
         links = {(link.source, link.target): link for link in (*known, *snapshot.links)}

@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 import grpc
 import trio
 
-from mesh.daemon.jobs.ids import mark
+from mesh.daemon.jobs.ids import id_is_of, mark
 from mesh.daemon.jobs.memory import LOWEST
 from mesh.daemon.jobs.published import Elsewhere, PublishedJob
 from mesh.daemon.jobs.rights import Rights, User
@@ -37,8 +37,10 @@ from mesh.daemon.owner.verification import verify
 from mesh.daemon.services.search import LOST, KnownOwner, NotForwarded, OwnerSearch
 from mesh.daemon.trust.guard import Caller, user_of
 from mesh.errors import MeshError, PeerBusy, PeerUnreachable
+from mesh.models.gguf_names import without_gguf
 from mesh.names.entries import JobLocation
 from mesh.names.fingerprint import Fingerprint
+from mesh.names.rules import is_in_catalog
 from mesh.protocol.job_states import JobState
 from mesh.rpc.channel import CANCEL_S, PLAN_S, PUBLISH_S, VERIFY_S, Connection
 from mesh.rpc.client_bridge import ReplyStream, unary
@@ -95,6 +97,8 @@ class AnyJob:
         self.on_usage: Callable[[str, int, int], None] = lambda user, prompt_tokens, tokens: None
         #: How many requests that entered here are being answered.
         self.requests = 0
+        #: See `ModelNames.is_shared_model`.
+        self.is_shared_model: Callable[[str, str], bool] = lambda model, fingerprint: False
         self._has_identity = has_identity
         self._cache_salt = cache_salt
         self._direct = direct
@@ -154,11 +158,19 @@ class AnyJob:
         user = user_of(caller, self._view.site)
         for coordinator in self._registry:
             if not coordinator.job.workload:
-                yield self._own_location(coordinator.job, user)
+                yield self._with_origin(self._own_location(coordinator.job, user))
         is_account = caller.kind == "local" and self._has_identity
         for job_id, (_, entry) in self._elsewhere().items():
             if not entry.workload:
-                yield self._published_location(job_id, entry, user, is_account=is_account)
+                yield self._with_origin(self._published_location(job_id, entry, user, is_account=is_account))
+
+    def _with_origin(self, job: JobLocation) -> JobLocation:
+        """Add what decides which names a job may take at this site."""
+        if id_is_of(job.job, self._view.site):
+            return job
+        model = job.names[-1]
+        is_shared = is_in_catalog(without_gguf(model)) and self.is_shared_model(model, job.fingerprint.sampled)
+        return job._replace(is_foreign=True, is_shared=is_shared)
 
     def _own_location(self, job: OwnedJob, user: User) -> JobLocation:
         """Describe a job of this peer, for routing the requests of `user`."""
@@ -177,6 +189,7 @@ class AnyJob:
             adapters=job.adapter_names,
             expected_by=self._expected_by(is_dormant=job.ownership.dormant),
             fingerprint=job.fingerprint,
+            billions=job.billions,
             is_outdated=job.is_outdated,
             is_tentative=job.loads_on_request and job.state == JobState.PLANNING and not job.waiting,
         )
@@ -196,6 +209,7 @@ class AnyJob:
             adapters=entry.adapters[:MAX_ADAPTERS],
             expected_by=self._expected_by(is_dormant=entry.dormant is not None),
             fingerprint=Fingerprint(sampled=entry.fingerprint),
+            billions=entry.billions,
             is_outdated=entry.outdated,
             is_tentative=entry.requested and entry.state == JobState.PLANNING and not entry.waking,
         )

@@ -86,7 +86,7 @@ class Library:
         paths = {row["name"]: row["path"] for row in local.rows} | self._own_paths()
         times = await on_disk("this site's models", lambda: {name: _modified_s(path) for name, path in paths.items()})
         stored = {name: StoredModel(each.size_bytes, each.modified_s) for name, each in local.found.items()}
-        for name, row in originals(local.holdings()).items():
+        for name, row in originals(local.holdings(private=True)).items():
             stored[name] = StoredModel(size_bytes(row), row.get("modified_s") or times.get(name, 0.0), row["root"])
         return stored
 
@@ -101,6 +101,9 @@ class Library:
                 model = await self._directory.resolve(held, user)
                 await self._directory.find_root(model)
                 return await self._read_details((await self._weights.inspect(model)).path)
+            for row in self._weights.local.describe():  # a private model's copy, while this site serves its job
+                if row["name"] == listed_name(name):
+                    return await self._read_details(row["path"])
         return ModelDetails()
 
     def _own_paths(self) -> dict[str, str]:

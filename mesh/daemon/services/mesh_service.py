@@ -149,9 +149,10 @@ class MeshServicer:
 
     async def Topology(self, request: mesh_pb2.TopologyRequest, context: CallContext) -> mesh_pb2.Document:
         """Return the current snapshot of sites, devices and links, which is the planner's input."""
-        return await _encode_document(
-            self._view.annotated(self._view.snapshot()), lambda snapshot: dict(snapshot.to_dict())
-        )
+        shown = self._view.annotated(self._view.snapshot())
+        if not self._user(context).administrator:
+            shown = self._view.without_private_models(shown)
+        return await _encode_document(shown, lambda snapshot: dict(snapshot.to_dict()))
 
     async def Plan(self, request: mesh_pb2.JobSpec, context: CallContext) -> mesh_pb2.Document:
         """Compute a plan without deploying it."""
@@ -170,8 +171,8 @@ class MeshServicer:
         """List the models that the sites hold, and the aliases that this site's operator defined."""
         if self._directory is None:
             return await _encode_document({})
-        on_request = await self._directory.on_request(self._user(context))
-        return await _encode_document(await self._directory.describe() | {"on_request": on_request})
+        on_request = await self._directory.on_request(user := self._user(context))
+        return await _encode_document(await self._directory.describe(user) | {"on_request": on_request})
 
     async def Modelfile(self, request: mesh_pb2.ModelRef, context: CallContext) -> mesh_pb2.Document:
         """Return the Modelfile of a model's name, or an empty text."""

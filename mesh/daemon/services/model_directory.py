@@ -18,7 +18,9 @@ from mesh.daemon.host.prefixes import SitePrefixes
 from mesh.daemon.host.weights.contents import on_disk
 from mesh.daemon.host.weights.hashing import hashing_request
 from mesh.daemon.host.weights.holdings import MAX_HELD, models_below
+from mesh.daemon.host.weights.names import rows_called
 from mesh.daemon.host.weights.weights import SiteWeights
+from mesh.daemon.jobs.ids import id_is_of
 from mesh.daemon.jobs.published import Elsewhere, PublishedJob
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.jobs.sleepers import asleep_bytes
@@ -111,6 +113,7 @@ class ModelDirectory:
         self._weights.local.warn_of_unmatched()
         while True:
             with suppress(MeshError):  # the scan has logged what cannot be read
+                await self._weights.note_downloads()
                 await self._note_used_models()
             await trio.sleep(SCAN_S)
             await self.scan()
@@ -128,11 +131,15 @@ class ModelDirectory:
                 await self._weights.refresh_with_projector(name, paths[name])
 
     async def _note_outdated(self, only: Collection[str] | None = None) -> None:
-        """Find out which of this peer's jobs, or of those with the ids `only`, have a replaced companion."""
+        """Find out which of this peer's jobs, or of those with the ids `only`, have a replaced companion.
+
+        A private model counts like one, because gossip does not tell other sites of its present content.
+        """
         for run in self._registry:
             if not isinstance(run, Coordinator) or run.info is None or run.job.ended:
                 continue
-            if (only is None or run.job.id in only) and (companions := run.info.all_companions):
+            companions = run.info.accompanied_by(run.info if run.info.is_private else None).all_companions
+            if (only is None or run.job.id in only) and companions:
                 with trio.move_on_after(CHECK_S), suppress(ModelError):  # the job runs on without its disk
                     own = [file for file in companions if file.path]
                     present = {file.path: await self._weights.refresh_fingerprint(file.name, file.path) for file in own}
@@ -221,7 +228,7 @@ class ModelDirectory:
         """Wait up to `LISTING_S` for a model's woken `holders` to list it: a peer is up before it has read its disk."""
         with trio.move_on_after(LISTING_S):
             while awake := set(filter(self._view.alive, holders)):
-                if any(site in awake for site, _ in self._weights.names.elsewhere(model)):
+                if any(site in awake for site, _ in self._copies(model)):
                     return
                 await trio.sleep(GOSSIP_S)
 
@@ -253,13 +260,17 @@ class ModelDirectory:
         """The sleeping sites with all of a resolved model, if neither this site, the hub nor an awake site has it."""
         if not self._view.sleepers.known():
             return set()
-        rows = self._weights.names.elsewhere(model)
+        rows = self._weights.names.elsewhere(model) or self._copies(model)
         holders = {site for site, row in rows if row["whole"] and not row.get("hub")}
         if not holders or any(map(self._view.alive, holders)):
             return set()
         copy = self._weights.names.cached_copy(model)
         is_cached = copy is not None and copy["whole"]
         return set() if is_cached or await on_disk(model, partial(self._can_open, model)) else holders
+
+    def _copies(self, model: str) -> list[tuple[str, dict[str, Any]]]:
+        """Which sites have a resolved model, this one included, also if it is the private one of a job here."""
+        return rows_called(model, self._weights.local.holdings(private=True))
 
     async def is_replaced(self, content: str, sites: Iterable[str]) -> bool:
         """Whether a job's files were replaced: here if they came from here, or else at one of its workers' `sites`."""
@@ -297,17 +308,19 @@ class ModelDirectory:
             name = (await self._index(user, ref)).listed_as(ref, resolving=True)
         return name or ""
 
-    async def describe(self) -> dict[str, Any]:
+    async def describe(self, user: User) -> dict[str, Any]:
         """The document of `Mesh.Models`: what each site holds, this one first, and the operator's aliases."""
         await self.scan()
         aliases = {alias: shown(target) for alias, target in self._aliases.items()}
         local = self._weights.local
+        sites = local.holdings(private=user.may_name_paths)
+        listed = {row["name"] for site in sites for row in site["models"]}
         return {
-            "sites": local.holdings(),
+            "sites": sites,
             "aliases": aliases,
             "hub": self._models is None,
             "pytorch": has_pytorch(),
-            "needs_pytorch": sorted(self.lacking_pytorch() - local.files() - local.files_elsewhere()),
+            "needs_pytorch": sorted((self.lacking_pytorch() & listed) - local.files() - local.files_elsewhere()),
             "keep_alive_s": self.keep_alive_s,
             "idle_bytes": idle_bytes(self._view.running()),
             "asleep_bytes": asleep_bytes(self._view.sleepers.known()),
@@ -426,11 +439,12 @@ class ModelDirectory:
         cache = cache_folder()
         try:
             found = await on_disk(str(cache), partial(hub_cache.cached_models, cache))
+            downloaded = await on_disk(str(cache), partial(hub_cache.downloaded, cache))
         except ModelError as error:
             logger.warning("the hub's cache is not listed: %s", error)
         else:
             sizes = {model.name: model.size_bytes for model in found}
-            self._weights.local.hub_changed(sizes, [model.name for model in found if model.is_converted])
+            self._weights.local.hub_changed(sizes, [model.name for model in found if model.is_converted], downloaded)
 
     def _last_index(self) -> ModelIndex:
         """An index of the site's own files and folders by the last scan, and of the fingerprints in gossip."""
@@ -456,14 +470,17 @@ class ModelDirectory:
         jobs = [each.job for each in self._registry if not (each.job.ended or each.job.workload)]
         # A restored job that has had no plan still has its model's name as it was typed.
         jobs = [job for job in jobs if not (job.ownership.dormant and job.state == JobState.PLANNING)]
+        foreign = [(job.model_name, job.names) for job in jobs if not id_is_of(job.id, local.site)]
         served = [
             KnownModel(job.model_name, job.model, tuple(job.names))
             for job in jobs
-            if job.rights.may_use(user, is_open=self._registry.is_open())
+            if id_is_of(job.id, local.site)
+            and job.rights.may_use(user, is_open=self._registry.is_open())
             and (self._may_name_paths(user) or not is_path(job.model))
         ]
         served = [each._replace(target=self._spelt_once(each.target)) for each in served]
-        held = [KnownModel(name, name) for name in (*local.hub, *self._weights.published)]
+        at_hub = (name for name in local.hub if user.may_name_paths or not local.is_private_at_hub(name))
+        held = [KnownModel(name, name) for name in (*at_hub, *self._weights.published)]
         files, elsewhere = local.files(), local.files_elsewhere()
         held += [
             KnownModel(name, _job_name(name, files)) for name in local.found if name not in self._weights.published
@@ -472,6 +489,8 @@ class ModelDirectory:
             *local.opened.items(),
             *((row["path"], row["name"]) for row in local.rows if not row["cached"]),
         ):
+            if not (local.is_shared(path) or (user.may_name_paths and local.site not in local.borrowers(name))):
+                continue
             if repository_of(name):
                 held.append(KnownModel(name, name))
             elif self._models is None and user.may_name_paths and name not in (*self._weights.published, *local.found):
@@ -487,6 +506,7 @@ class ModelDirectory:
             for name in entry.names
             if "/" not in name and not entry.workload and _is_plain(entry.model) and not self._has_another(entry)
         ]
+        remote += [KnownModel(name, model) for model, names in foreign for name in names if _is_plain(model)]
         index = replace(self._last_index(), served=served, held=held, remote=remote, trusted=trusted)
         return replace(index, ollama_names=local.ollama_names(self._weights.names.trusts))
 

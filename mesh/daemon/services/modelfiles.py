@@ -15,6 +15,7 @@ from mesh.common.atomic_file import write_atomically
 from mesh.common.codec import Malformed, decode, encode
 from mesh.daemon.host.weights.contents import on_disk
 from mesh.daemon.host.weights.weights import SiteWeights
+from mesh.daemon.jobs.ids import id_is_of
 from mesh.daemon.jobs.published import Elsewhere
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.network.view import MeshView
@@ -127,7 +128,8 @@ class Modelfiles:
         """
         if len(typed) > MAX_NAME_CHARACTERS or not (self._fetched or self._weights.local.knows_modelfiles()):
             return None
-        jobs = [each for _, each in self._jobs() if job in ("", each.job)]
+        # A job that answers for the name has been found to have a right to it.
+        jobs = [each._replace(is_foreign=False) if job else each for _, each in self._jobs() if job in ("", each.job)]
         name = await self._listed_as(typed, user, jobs)
         if job and self._offered_as(name) is None and not self._holders(name):
             name = await self._listed_as(job, user, jobs)
@@ -146,11 +148,15 @@ class Modelfiles:
 
     def _jobs(self) -> Iterator[tuple[str, JobLocation]]:
         """Yield each live job after its owner. A name has the same Modelfile for all users."""
-        located = partial(JobLocation, path="", mine=False, usable=True)
+        site = self._weights.site
+
+        def located(job: str, names: tuple[str, ...], state: str, *, own: bool) -> JobLocation:
+            return JobLocation(job, names, "", state, own, mine=False, usable=True, is_foreign=not id_is_of(job, site))
+
         for job in (each.job for each in self._registry if not each.job.ended):
-            yield self._weights.site, located(job.id, (*job.names, job.model_name), state=job.state, own=True)
+            yield site, located(job.id, (*job.names, job.model_name), job.state, own=True)
         for job_id, (owner, entry) in self._elsewhere().items():
-            yield owner, located(job_id, (*entry.names, entry.model), state=entry.state, own=False)
+            yield owner, located(job_id, (*entry.names, entry.model), entry.state, own=False)
 
     def _owners(self, name: str) -> list[str]:
         return [owner for owner, job in self._jobs() if is_among(name, job.names[-1:])]
@@ -160,7 +166,7 @@ class Modelfiles:
         borrowers = self._weights.local.borrowers(name)
         return [
             each["site"]
-            for each in self._weights.local.holdings()
+            for each in self._weights.local.holdings(private=True)
             if each["site"] not in borrowers
             and is_among(name, (row["name"] for row in each["models"] if not row["cached"]))
         ]

@@ -65,10 +65,13 @@ class _Retry(Exception):
 class HubClient:
     """A thread-safe HTTP client for one repository at the hub. The constructor raises HubUnavailable if offline.
 
-    The callback `on_wait` receives a description of a rate-limit wait, and "" when the wait is over.
+    The callback `on_wait` receives a description of a rate-limit wait, and "" when the wait is over. Unless
+    `with_token`, the hub does not see this account's token.
     """
 
-    def __init__(self, repository: str, on_wait: Callable[[str], None] = lambda what: None) -> None:
+    def __init__(
+        self, repository: str, on_wait: Callable[[str], None] = lambda what: None, *, with_token: bool = True
+    ) -> None:
         if offline():
             raise HubUnavailable(f"HF_HUB_OFFLINE forbids to fetch {repository}")
         from huggingface_hub import get_session, get_token
@@ -81,7 +84,7 @@ class HubClient:
         self.received_bytes = 0
         self._session: Any = get_session()
         implicit = os.environ.get("HF_HUB_DISABLE_IMPLICIT_TOKEN", "").upper() not in ("1", "ON", "YES", "TRUE")
-        self._token = get_token() if implicit else None
+        self._token = get_token() if implicit and with_token else None
         given = os.environ.get("HF_HUB_DOWNLOAD_TIMEOUT", "")
         self._read_s = max(READ_S, int(given) if given.isdigit() else 0)
         self._on_wait = on_wait

@@ -1,11 +1,12 @@
-"""Whether a repository in the Hugging Face cache is gated or private, which the cache does not record. Blocking.
+"""What the Hugging Face cache does not record of a repository: whether it is gated, and who downloaded it. Blocking.
 
-A download leaves the answer as an empty file in the repository's folder. Other programs' downloads leave none.
+A download leaves both answers as files in the repository's folder. Other programs' downloads leave none.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from mesh.errors import ModelError
@@ -13,6 +14,7 @@ from mesh.models.hub import repository_folders
 from mesh.models.remote.client import HubClient
 
 _MARKS: Final = {True: ".gated", False: ".public"}
+_DOWNLOADED: Final = ".downloaded"
 
 
 def recorded_gating(repository: str) -> bool | None:
@@ -24,8 +26,26 @@ def recorded_gating(repository: str) -> bool | None:
 def record_gating(repository: str, *, is_gated: bool) -> None:
     """Mark a cached repository, unless its folder is missing or read-only."""
     for home in repository_folders(repository):
+        with suppress(OSError), (home / _MARKS[is_gated]).open("x") as mark:
+            mark.write("\n")  # see `is_downloaded`
+
+
+def record_download(repository: str) -> None:
+    """Mark a cached repository as one that Isthmus has downloaded, unless its folder is read-only."""
+    for home in repository_folders(repository):
         with suppress(OSError):
-            (home / _MARKS[is_gated]).touch()
+            (home / _DOWNLOADED).touch()
+
+
+def is_downloaded(home: Path) -> bool:
+    """Whether Isthmus has downloaded the repository in this folder.
+
+    Release 0.6 left only an empty mark of gating, and also on other programs' downloads that it ran. So of its
+    repositories only the public ones count, which anybody can get from the hub.
+    """
+    with suppress(OSError):
+        return (home / _DOWNLOADED).exists() or not (home / _MARKS[False]).stat().st_size
+    return False
 
 
 def may_be_gated(repository: str, commit: str) -> bool:

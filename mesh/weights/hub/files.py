@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -167,7 +168,8 @@ class HubFiles:
 
         def look() -> HubSurvey:
             hashes = [(file, known) for file in files if (known := self._book.get(listed.weights[file])) is not None]
-            return HubSurvey(hashes, [file for file in files if cached_file(listed, listed.weights[file])], "")
+            cached = [file for file in files if request.reads_cache and cached_file(listed, listed.weights[file])]
+            return HubSurvey(hashes, cached, "")
 
         answer = await trio.to_thread.run_sync(look)
         try:
@@ -190,7 +192,7 @@ class HubFiles:
             try:
                 self._cache.reserve(manifest, [block for block in blocks if block in kept])
                 with self._cache.pinned(root):
-                    hashes = await self._hash_all(number, listed, self._cache.open(manifest), kept, files)
+                    hashes = await self._hash_all(number, request, self._cache.open(manifest), kept)
             except OSError as error:
                 raise _unwritable(error) from error
             finally:
@@ -201,8 +203,9 @@ class HubFiles:
         return HubSurvey(hashes, [], "")
 
     async def _hash_all(
-        self, number: int, listing: Listing, staged: CachedModel, keep: BlockMap, files: Sequence[int]
+        self, number: int, request: ReadHubFiles, staged: CachedModel, keep: BlockMap
     ) -> list[tuple[int, bytes]]:
+        listing, files = request.listing, request.files
         root, total = staged.manifest.root, sum(listing.weights[file].size for file in files)
         hashes = {file: await trio.to_thread.run_sync(self._book.get, listing.weights[file]) for file in files}
         passes = {
@@ -212,9 +215,8 @@ class HubFiles:
         }
         for key in list(self._passes)[: -MAX_PASSES - len(passes)]:
             del self._passes[key]
-        client = (
-            await trio.to_thread.run_sync(HubClient, listing.repository, self._on_wait(number)) if self.online else None
-        )
+        connect = partial(HubClient, listing.repository, self._on_wait(number), with_token=request.with_token)
+        client = await trio.to_thread.run_sync(connect) if self.online else None
         limiter, failures, reported_at = trio.Semaphore(PARALLEL), [], -math.inf
 
         def progress() -> None:
@@ -227,7 +229,9 @@ class HubFiles:
         async def one(file: int) -> None:
             try:
                 async with limiter:
-                    hashes[file] = found = await passes[file].run(client, staged, keep, progress)
+                    hashes[file] = found = await passes[file].run(
+                        client, staged, keep, progress, reads_cache=request.reads_cache
+                    )
                 await trio.to_thread.run_sync(self._book.put, listing.weights[file], found)
                 self._passes.pop((root, file), None)
             except (ModelError, OSError) as error:
@@ -280,22 +284,29 @@ class HubFiles:
                 await adopt(staged, model, progress, may_rename=not self._cache.is_filling(manifest))
             self._cache.evict(root)
 
-    def origin(self, number: int, manifest: Manifest, listing: Listing | None) -> HubBlocks | None:
+    def reaches(self, listing: Listing | None, *, with_token: bool) -> bool:
+        """Whether this site can read a model's blocks from the hub."""
+        return self.online and listing is not None and (with_token or not listing.is_gated)
+
+    def origin(self, number: int, manifest: Manifest, listing: Listing | None, *, with_token: bool) -> HubBlocks | None:
         """Create a block source that reads from the Hugging Face hub, for the fetch with id `number`.
 
         Returns None if this site cannot use the hub.
         """
-        usable = self.online and listing is not None and describes(listing, manifest)
-        return HubBlocks(listing, manifest, self._on_wait(number)) if usable and listing is not None else None
+        if listing is None or not (self.reaches(listing, with_token=with_token) and describes(listing, manifest)):
+            return None
+        return HubBlocks(listing, manifest, self._on_wait(number), with_token=with_token)
 
-    def relayed(self, model: CachedModel) -> CachedModel | RelayedModel:
+    def relayed(self, model: CachedModel, *, with_token: bool) -> CachedModel | RelayedModel:
         """Wrap a partly cached model so that it serves its missing blocks from the hub, if this site is online.
 
         This serves sites that cannot reach the hub themselves.
         """
         listing = model.origin
         whole = len(model.have) == model.manifest.blocks
-        return RelayedModel(model, listing) if self.online and listing is not None and not whole else model
+        if listing is None or whole or not self.reaches(listing, with_token=with_token):
+            return model
+        return RelayedModel(model, listing, with_token=with_token)
 
 
 def _load(home: str) -> Outline:

@@ -71,15 +71,22 @@ class FileHasher:
         return min(self._file.size, len(self._hashes) // DIGEST_BYTES * BLOCK_BYTES)
 
     async def run(
-        self, client: HubClient | None, staged: CachedModel, keep: BlockMap, progress: Callable[[], None]
+        self,
+        client: HubClient | None,
+        staged: CachedModel,
+        keep: BlockMap,
+        progress: Callable[[], None],
+        *,
+        reads_cache: bool,
     ) -> bytes:
         """Hash the file, stage the blocks in `keep`, and return the block hashes.
 
-        Without a `client`, the file must be in the Hugging Face cache. Raises ModelError or OSError.
+        Without a `client`, the file must be in the Hugging Face cache, and `reads_cache` true. Raises ModelError or
+        OSError.
         """
         blocks = staged.manifest.covering(self._number, 0, self._file.size)
         resumed = bool(self._hashes) or any(block in staged.have for block in blocks)
-        local = await trio.to_thread.run_sync(cached_file, self._listing, self._file)
+        local = await trio.to_thread.run_sync(cached_file, self._listing, self._file) if reads_cache else None
         if local is not None:
             await self._pass(staged, keep, progress, lambda offset, length, until: _pread(local, offset, length))
         elif client is None:
@@ -96,7 +103,8 @@ class FileHasher:
                 raise ModelError(f"{self._file.path} in the hub's cache is damaged: delete it there") from None
             if not resumed:
                 raise
-            return await self.run(client, staged, keep, progress)  # the earlier part may be the damaged one
+            # The earlier part may be the damaged one.
+            return await self.run(client, staged, keep, progress, reads_cache=reads_cache)
         return bytes(self._hashes)
 
     async def _pass(

@@ -28,12 +28,18 @@ def describes(listing: Listing, manifest: Manifest) -> bool:
 class HubBlocks:
     """Reads weight blocks from the hub, without verifying them. Implements `mesh.weights.transfer.fetching.Origin`.
 
-    For `on_wait`, see `HubClient`; it is called from other threads.
+    For `on_wait` and `with_token`, see `HubClient`. The former is called from other threads.
     """
 
     def __init__(
-        self, listing: Listing, manifest: Manifest, on_wait: Callable[[str], None] = lambda what: None
+        self,
+        listing: Listing,
+        manifest: Manifest,
+        on_wait: Callable[[str], None] = lambda what: None,
+        *,
+        with_token: bool = False,
     ) -> None:
+        self._with_token = with_token
         self._listing = listing
         self._manifest = manifest
         self._on_wait = on_wait
@@ -63,7 +69,7 @@ class HubBlocks:
         Each `lane` is one of several parallel downloads, and only one thread may use it at a time.
         """
         number, offset, length = self._manifest.place(block)
-        client = self._client or HubClient(self._listing.repository, self._on_wait)
+        client = self._client or HubClient(self._listing.repository, self._on_wait, with_token=self._with_token)
         with self._opening:
             if self._closed:
                 raise ModelError("the download was cancelled")
@@ -93,10 +99,10 @@ class RelayedModel:
 
     have = None
 
-    def __init__(self, model: CachedModel, listing: Listing) -> None:
+    def __init__(self, model: CachedModel, listing: Listing, *, with_token: bool = False) -> None:
         self.manifest = model.manifest
         self._model = model
-        self.hub = HubBlocks(listing, model.manifest)
+        self.hub = HubBlocks(listing, model.manifest, with_token=with_token)
         self._expected = self._streak = 0
         self._failed = False
 

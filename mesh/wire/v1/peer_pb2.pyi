@@ -732,6 +732,7 @@ class WeightsRequest(_message.Message):
     STATE_FIELD_NUMBER: _builtins.int
     HELD_ONLY_FIELD_NUMBER: _builtins.int
     SPARE_FIELD_NUMBER: _builtins.int
+    JOB_KEY_FIELD_NUMBER: _builtins.int
     root: _builtins.bytes
     """the model: hash of its manifest"""
     site: _builtins.str
@@ -746,6 +747,8 @@ class WeightsRequest(_message.Message):
     """who asks reaches the hub itself: do not relay blocks from there"""
     spare: _builtins.bool
     """for a spare copy, which yields to all other traffic"""
+    job_key: _builtins.bytes
+    """of the job that it is for: see mesh.daemon.host.weights.sharing"""
     def __init__(
         self,
         *,
@@ -756,10 +759,11 @@ class WeightsRequest(_message.Message):
         state: _builtins.bool = ...,
         held_only: _builtins.bool = ...,
         spare: _builtins.bool = ...,
+        job_key: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "held_only", b"held_only", "name", b"name", "root", b"root", "site", b"site", "spare", b"spare", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "held_only", b"held_only", "job_key", b"job_key", "name", b"name", "root", b"root", "site", b"site", "spare", b"spare", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

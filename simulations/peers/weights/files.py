@@ -89,7 +89,7 @@ class SimulatedFiles:
                         self._gossip.transferred(site, 1 << 30, 2**30 / self._world.bandwidth(self._site, site))
             await trio.sleep(MEASURE_S)
 
-    async def offer(self, model: str, content: str, progress: ProgressListener) -> bytes:
+    async def offer(self, model: str, content: str, progress: ProgressListener, job: str = "") -> bytes:
         """See `SiteWeights.offer`."""
         await trio.lowlevel.checkpoint()
         root = named(self._world.models, model).root

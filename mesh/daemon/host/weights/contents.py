@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, NamedTuple, TypeVar
 
@@ -12,6 +12,7 @@ from msgspec import Meta
 
 from mesh.common.codec import Malformed, decode, encode
 from mesh.daemon.host.weights.holdings import MAX_HELD, ROOT_BYTES
+from mesh.daemon.host.weights.sharing import KEY_BYTES
 from mesh.errors import ModelError, RequestError
 from mesh.models.hub import revision_of
 from mesh.weights.scan import content_id
@@ -78,6 +79,10 @@ class WeightsOffer:
     withheld: bool = False
     #: The model's file listing at the hub (`mesh.models.remote.listing.Listing.packed`), if it comes from there.
     origin: bytes = b""
+    #: The job that it is for with that job's key, and whether the model is shared: see the module `sharing`.
+    job: Annotated[str, Meta(max_length=64)] = ""
+    key: Annotated[bytes, Meta(max_length=KEY_BYTES)] = field(default=b"", repr=False)
+    is_shared: bool = False
 
     def packed(self) -> bytes:
         """Serialise the offer to the bytes of `PrepareRequest.weights`."""

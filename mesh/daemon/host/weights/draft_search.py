@@ -48,7 +48,8 @@ class DraftSearch:
     """A site's search for draft models. Implements `mesh.daemon.jobs.drafts.Drafters`.
 
     `downloads`: whether the hub is a source. `trusted(site)`: whether weights are accepted from a site.
-    `ask_to_hash(site, name)` has another site hash its model of that name.
+    `ask_to_hash(site, name)` has another site hash its model of that name. `is_published(name)`: whether a user has
+    published a model of that name here.
     """
 
     def __init__(
@@ -59,7 +60,9 @@ class DraftSearch:
         downloads: bool,
         trusted: Callable[[str], bool],
         ask_to_hash: Callable[[str, str], Awaitable[object]],
+        is_published: Callable[[str], bool] = lambda name: False,
     ) -> None:
+        self._is_published = is_published
         self._local = local
         self._names = names
         self._downloads = downloads
@@ -67,8 +70,15 @@ class DraftSearch:
         self._ask_to_hash = ask_to_hash
 
     async def candidates(self, info: ModelInfo) -> list[DraftCandidate]:
-        """List the models of the same family with at most half the size. Empty if the disk does not answer."""
-        opened, cached, others = dict(self._local.opened), dict(self._local.hub), self._others()
+        """List the models of the same family with at most half the size. Empty if the disk does not answer.
+
+        Only a private model gets private ones: those beside it, and those in the hub's cache.
+        """
+        local, others = self._local, self._others()
+        opened = {path: name for path, name in local.opened.items() if local.is_shared(path)}
+        cached = {
+            name: size for name, size in local.hub.items() if info.is_private or not local.is_private_at_hub(name)
+        }
         try:
             return await on_disk(info.path, lambda: self._candidates(info, opened, cached, others))
         except ModelError as error:
@@ -88,12 +98,16 @@ class DraftSearch:
     async def bases(self, adapter: ModelInfo, name: str) -> list[DraftCandidate]:
         """List the models of that `name` in any format: beside an adapter, at this site, and at others.
 
-        Raises ModelError if the disk does not answer.
+        Private ones count only for a private adapter, or one that was published here. Raises ModelError if the disk
+        does not answer.
         """
         local = self._local
         offered = {path: called for path, called in local.opened.items() if not local.withheld(called, path)}
         offered |= {each.path: called for called, each in local.found.items()}
         cached = [each for each in local.hub if is_same_model(name, each)]
+        if not (adapter.is_private or self._is_published(adapter.spec.name)):
+            offered = {path: called for path, called in offered.items() if local.is_shared(path)}
+            cached = [each for each in cached if not local.is_private_at_hub(each)]
 
         def here() -> list[str]:
             link = Path(adapter.path, PEFT_WEIGHTS)
@@ -146,12 +160,13 @@ class DraftSearch:
         limit = _SHARE * (weight_bytes(source) or spec.layers * spec.layer_bytes)
         found: dict[str, DraftCandidate] = {}
 
-        def add(name: str, called: str, size_bytes: int, sites: set[str]) -> None:
+        def add(name: str, called: str, size_bytes: int, sites: set[str], *, is_private: bool = False) -> None:
             if 0 < size_bytes <= limit and (alike := likeness(model, called)):
                 billions = (
                     billions_of(called) or size_bytes / (Q4_BYTES if quantisation_of(called) else FULL_BYTES) / 1e9
                 )
-                found.setdefault(name, DraftCandidate(name, size_bytes, billions, alike, frozenset(sites)))
+                sites = here if is_private else sites
+                found.setdefault(name, DraftCandidate(name, size_bytes, billions, alike, frozenset(sites), is_private))
 
         def holders(name: str) -> set[str]:
             return {site for site, row in others if is_listed_as(row["name"], name)}
@@ -160,11 +175,11 @@ class DraftSearch:
         paths = {path: path.name for path in ([] if info.outline else beside(source))}
         paths |= {source_of(Path(path)): name for path, name in opened.items()}
         for path, name in paths.items():
-            if likeness(model, name):
-                add(str(path), name, weight_bytes(path), here | holders(name))
+            if likeness(model, name) and ((is_shared := self._local.is_shared(str(path))) or info.is_private):
+                add(str(path), name, weight_bytes(path), here | holders(name), is_private=not is_shared)
         for name, size_bytes in cached.items():
             if likeness(model, name) and not self._names.is_at_hub(name):
-                add(name, name, size_bytes, here | holders(name))
+                add(name, name, size_bytes, here | holders(name), is_private=self._local.is_private_at_hub(name))
         have = {without_gguf(shown(name)) for name in found}
         for site, row in others:
             # No site sends files from its hub cache, and only the catalog says what is downloaded unasked.

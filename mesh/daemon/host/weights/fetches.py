@@ -108,10 +108,10 @@ class Fetches:
         """Set the network view and the RPC client factory, which are created after this object."""
         self._view, self._peer = view, peer
 
-    def announced(self) -> list[tuple[str, list[dict[str, Any]]]]:
-        """The models that each other live site publishes in gossip, without invalid entries."""
+    def announced(self, entries: Mapping[str, Any]) -> list[tuple[str, list[dict[str, Any]]]]:
+        """The valid models in the gossip `entries` of the other live sites."""
         found = []
-        for site, entry in self._held().items():
+        for site, entry in entries.items():
             if site != self.site and self._view is not None and self._view.alive(site):
                 good = read_held(entry)
                 if good:
@@ -126,7 +126,7 @@ class Fetches:
         def may(row: dict[str, Any]) -> bool:
             return bool(has_root(row, root[:ROOT_BYTES]) if row["root"] else row["name"] == name)
 
-        announcing = [site for site, rows in self.announced() if any(may(row) for row in rows)]
+        announcing = [site for site, rows in self.announced(self._held()) if any(may(row) for row in rows)]
         return [
             site for site in dict.fromkeys([*first, *sorted(announcing)]) if site == self.site or self._trusted(site)
         ]
@@ -168,19 +168,21 @@ class Fetches:
         origin: bytes = b"",
         refusal: Callable[[str], str] = str,
         spare: bool = False,
+        key: bytes = b"",
+        with_token: bool = False,
     ) -> AsyncIterator[FetchedModel]:
         """Have the store find or fetch a model, and yield its folder, which is not evicted during the block.
 
         Fetches what the assignment `a` needs, or the `whole` model, or otherwise only the configuration files. `own`
         lists local folders that may hold the model; if one does, nothing is fetched. `alone` means that no other site
         offers the blocks. For `origin`, see `WeightsOffer`. Raises ModelError, with the message that `refusal` builds
-        from the cause.
+        from the cause. `key` is that of the job, and `with_token` lets the hub see this site's token.
 
         A `spare` copy evicts nothing, may be evicted at any time, and travels only where `Tickets.carries_spares`.
         """
         part = None if a is None else a.to_dict()
-        order = FetchModel(root, name, part, cut, whole, list(own), alone, origin, spare, self.elsewhere())
-        request = peer_pb2.WeightsRequest(root=root, site=self.site, name=name, spare=spare)
+        order = FetchModel(root, name, part, cut, whole, list(own), alone, origin, spare, self.elsewhere(), with_token)
+        request = peer_pb2.WeightsRequest(root=root, site=self.site, name=name, spare=spare, job_key=key)
         layers = range(0) if a is None else range(a.start, a.end)
         try:
             found = await self.run(order, lambda: self.holders(root, name, offered), request, progress, layers)

@@ -52,18 +52,19 @@ class FolderHasher:
                 self.nursery.start_soon(self._hash, path, name)
 
     async def find(self, root: bytes, name: str, timeout_s: float) -> None:
-        """Hash the local folders that have a requested model's name, to find out whether one has this `root`.
+        """Hash the shared folders that have a requested model's name, to find out whether one has this `root`.
 
         Waits at most `timeout_s`. Hashing continues afterwards, so that a later request finds the result.
         """
         # A part of the model in the cache, such as the tokenizer of a successor, must not hide the whole file.
         whole = (row for row in self._local.rows if row["bytes"] == row["total_bytes"])
+        whole = (row for row in whole if row["cached"] or self._local.is_shared_row(row))  # nor must a private twin
         if any(row["root"] == root for row in whole) or self.nursery is None:
             return
         if name in self._local.found and name not in self._opening:
             self._opening[name] = trio.Event()
             self.nursery.start_soon(self._open, name, self._opening[name])
-        paths = [path for path, known in self._local.opened.items() if known == name]
+        paths = [path for path, known in self._local.opened.items() if known == name and self._local.is_shared(path)]
         self.begin(paths, name)
         with trio.move_on_after(timeout_s):
             if name in self._opening:

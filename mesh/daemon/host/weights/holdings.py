@@ -3,7 +3,8 @@
     {"models": [{"root", "name", "layers": [[start, end]...], "whole", "bytes", "total", "cached", "stat", "hub"}...],
      "cache": {"used", "limit", "room", "spare_room", "hub_rate"},
      "hub": [[name, bytes]...], "files": [index...], "safetensors": [index...],
-     "converted": [index...], "hub_converted": [index...], "modelfiles": [[key, version]...], "ollama": [name...]}
+     "converted": [index...], "hub_converted": [index...], "modelfiles": [[key, version]...], "ollama": [name...],
+     "private": [a row as in "models"...]}
 
 `root` is empty for files that have not been hashed yet. `total` is 0 if unknown. `hub` lists the models in the site's
 Hugging Face cache, if there are any. `files` has the indices of the models that are a file NAME.gguf, `safetensors`
@@ -12,11 +13,12 @@ those of the models in that format, and `converted` those of them that need no P
 `modelfiles` has the `modelfile_key` of each model that has an ollama Modelfile, and a hash of that Modelfile.
 `ollama` has ollama's own names of the models that are listed as OWNER-MODEL.
 A model has `hub` if it can be fetched from Hugging Face. For the last three keys of `cache` see `read_disk`.
+The rows of `private` have no name, and a `sharing.tag` as their `root`. Every other key is about shared models only.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from hashlib import blake2b
 from pathlib import Path
@@ -25,7 +27,7 @@ from typing import Annotated, Any, TypedDict
 from msgspec import Meta
 
 from mesh.common.codec import Malformed, convert
-from mesh.common.memo import once_per_document
+from mesh.common.memo import SharedDocument, once_per_document
 from mesh.names.forms import name_key
 from mesh.weights.calls import StoredModel
 
@@ -181,6 +183,24 @@ def read_held(entry: Any) -> list[dict[str, Any]]:
             if len(row["root"]) in (0, ROOT_BYTES) and all(start < end for start, end in row["layers"]):
                 found.append({**row, **_former_root(given), **_stat(given), **_at_hub(given)})
     return found
+
+
+def shared_roots(entry: Any) -> set[bytes]:
+    """The root hashes that a site's gossip entry says are shared: none for release 0.6, which lists private files."""
+    rows = read_held(entry) if isinstance(entry, Mapping) and "private" in entry else ()
+    return {row["root"] for row in rows if row["root"]}
+
+
+def recognised(entry: Any, known: Mapping[bytes, tuple[bytes, str]]) -> Any:
+    """A site's gossip entry whose `models` include the private ones with a root hash and a name `known` by tag."""
+    rows = [row for row in _rows(entry, "private") if isinstance(row, Mapping) and type(row.get("root")) is bytes]
+    found = [(row, *known[row["root"]]) for row in rows if row["root"] in known]
+    return with_models(entry, [{**row, "root": root, "name": name} for row, root, name in found])
+
+
+def with_models(entry: Any, rows: Sequence[Mapping[str, Any]]) -> Any:
+    """A site's gossip entry with further `models`, for plans and fetches. Its indices of models no longer hold."""
+    return SharedDocument({**entry, "models": [*rows, *_rows(entry, "models")]}) if rows and entry else entry
 
 
 def read_cache(entry: Any) -> dict[str, int]:

@@ -84,7 +84,8 @@ class HubModels:
 
     `online`: this site may contact the hub. `uses_cache`: it may read the Hugging Face cache. `trusted(site)`: whether
     weights, and so their hashes, are accepted from a site. `has_copy(name)`: whether a local folder may hold that
-    model. `elsewhere()`: what other sites hold of the cached models.
+    model. `elsewhere()`: what other sites hold of the cached models. `is_private(name)`: whether that model is private
+    if it is in the Hugging Face cache.
     """
 
     def __init__(
@@ -97,7 +98,9 @@ class HubModels:
         trusted: Callable[[str], bool],
         has_copy: Callable[[str], Awaitable[bool]],
         elsewhere: Callable[[], Elsewhere] = tuple,
+        is_private: Callable[[str], bool] = lambda name: False,
     ) -> None:
+        self._is_private = is_private
         self._elsewhere = elsewhere
         self._site = site
         self._store = store
@@ -217,10 +220,11 @@ class HubModels:
         """Handle a request about a Hugging Face model's files: report which are available here, or download and hash
         them.
 
-        `own` means that the request is from this site. Returns the reply's events. Raises RequestError and ModelError.
+        `own` means that the request is from this site, so that its token and its private files may be used. Returns the
+        reply's events. Raises RequestError and ModelError.
         """
         listing = _listing_of(request)
-        # Another site must know a file's hash, or it could read anything that this site's hub token can access.
+        # Another site must know a file's hash, since hashes are kept by it.
         allowed = {n for n in request.files if own or Checksum(listing.weights[n]).is_binding}
         has_copy = await self._has_copy(request.name)
         order = ReadHubFiles(
@@ -230,6 +234,8 @@ class HubModels:
             sorted(allowed),
             request.download,
             self._elsewhere(),
+            with_token=own,
+            reads_cache=own or not self._is_private(listing.repository),
         )
         events = []
         if request.download:
@@ -239,7 +245,7 @@ class HubModels:
         else:
             answer = await self._store.call(order, LOOK_S)
             cached = answer.cached if self._uses_cache else []
-            readable = allowed if self.online else cached
+            readable = allowed if self.online and (own or not listing.is_gated) else cached
             events.append(peer_pb2.HubFilesEvent(readable=readable, cached=cached, no_room=answer.no_room))
         return events + [peer_pb2.HubFilesEvent(file=file, hashes=hashes) for file, hashes in answer.hashes]
 

@@ -23,13 +23,19 @@ from mesh.weights.locate import exists, locate, shown
 _NAMED: Final = 4
 
 
+def rows_called(model: str, holdings: Sequence[dict[str, Any]]) -> list[tuple[str, dict[str, Any]]]:
+    """The rows of `LocalModels.holdings` that may be a resolved model, each after its site."""
+    names = remote_names(model)
+    return [(each["site"], row) for each in holdings for row in each["models"] if row["name"] in names]
+
+
 class ModelNames:
     """Locates resolved models at one site, and checks which names a user may use.
 
     `models` is the site's folder of models, if set (see `locate`). `trust_texts` is the setting of `PeerConfig`.
     `announced()` returns the models that other sites gossip, and `holdings` lists every site's models.
     `is_outlined(model)` returns whether a hub model can be inspected without contacting the hub. `found()` returns
-    the GGUF models that this site offers. For `fingerprints` see `LocalModels.announced_fingerprints`.
+    the GGUF models that this site offers. `fingerprints` and `is_private_at_hub` are those of `LocalModels`.
     """
 
     def __init__(
@@ -44,7 +50,9 @@ class ModelNames:
         holdings: Callable[[], list[dict[str, Any]]] = list,
         found: Callable[[], Mapping[str, FoundModel]] = dict,
         fingerprints: Callable[[str], Mapping[str, set[str]]] = lambda name: {},
+        is_private_at_hub: Callable[[str], bool] = lambda name: False,
     ) -> None:
+        self._is_private_at_hub = is_private_at_hub
         #: Whether the cluster's policy lets members use each other's models.
         self.is_open: Callable[[], bool] = lambda: False
         self._found = found
@@ -80,7 +88,11 @@ class ModelNames:
         if not fetches and self.is_at_hub(model) and not self._is_outlined(model):
             raise NotAllowed(f"{model} is not at {self._site}: fetching it needs the role 'submit'")
         ref = ModelRef.resolved(model)
-        if administrator or self._models is not None or ref.root or (ref.hub and not exists(model)):
+        if administrator or self._models is not None or ref.root:
+            return
+        if ref.hub and not exists(model):
+            if self._is_private_at_hub(model) and not self.is_at_hub(model):
+                raise NotAllowed(f"{self._site} does not share {model}: ask an administrator to `mesh pull` it there")
             return
         if model in self._published or self.found(model):
             return
@@ -109,10 +121,8 @@ class ModelNames:
             return path
 
     def elsewhere(self, model: str) -> list[tuple[str, dict[str, Any]]]:
-        """The other sites that hold a model of this name, each with its description of that model."""
-        names = remote_names(model)
-        others = [each for each in self._holdings() if each["site"] != self._site]
-        return [(each["site"], row) for each in others for row in each["models"] if row["name"] in names]
+        """The other sites that share a model of this name, each with its description of that model."""
+        return [(site, row) for site, row in rows_called(model, self._holdings()) if site != self._site]
 
     def originals(self, model: str) -> list[RemoteModel]:
         """The models that the other live sites announce under this name, without outdated copies."""
@@ -125,6 +135,14 @@ class ModelNames:
         names = remote_names(model)
         models = [described(site, row) for site, rows in self._announced() for row in rows if row["name"] in names]
         return originals(models, self.trusts)
+
+    def is_shared_model(self, model: str, fingerprint: str) -> bool:
+        """Whether a job's model is one that a trusted site shares, or this one, as far as its `fingerprint` tells."""
+        name = without_gguf(model)
+        present = set().union(*self._fingerprints(name).values())
+        sites = (each["site"] for each in self._holdings() if any(row["name"] == name for row in each["models"]))
+        is_listed = any(site == self._site or self.trusts(site) for site in sites)
+        return is_listed and not (fingerprint and present and fingerprint not in present)
 
     def cached_copy(self, model: str) -> dict[str, Any] | None:
         """This site's row of `holdings` for what it has cached of a model that other sites list, also sleeping ones."""

@@ -93,6 +93,7 @@ async def open_weights(
         trust_texts=trust_texts,
         hub=HubFetch(outlines),
         outlines=outlines,
+        sharing=folder / "sharing",
         online=online,
         download_drafts=download_drafts,
     )

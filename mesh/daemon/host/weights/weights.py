@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -40,9 +40,11 @@ from mesh.daemon.host.weights.loaded import LoadedLayers
 from mesh.daemon.host.weights.local_models import PROJECTOR_SUFFIX, LocalModels, matches
 from mesh.daemon.host.weights.names import ModelNames
 from mesh.daemon.host.weights.published import PublishedModels
+from mesh.daemon.host.weights.sharing import FileSharing
 from mesh.daemon.host.weights.store_process import StoreProcess
 from mesh.daemon.host.weights.tickets import STORE_S, Tickets
 from mesh.daemon.jobs.fetch import Fetch, FetchListener, nothing_to_fetch
+from mesh.daemon.jobs.ids import job_of_ring
 from mesh.daemon.jobs.model import Inspector, JobModel, ModelInfo
 from mesh.daemon.jobs.peers import ProgressListener, unheard
 from mesh.daemon.jobs.progress import LoadStep
@@ -61,9 +63,19 @@ from mesh.names.fingerprint import Fingerprint, fingerprint
 from mesh.names.rules import held_name, is_same_model, may_be_copy
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.disk_tier import QUICK_HASH_BYTES
-from mesh.weights.calls import AdmitToModel, BytesDone, DropRevoked, NoteTokens, RemoveModels, ScanFolder, StoreEvent
+from mesh.weights.calls import (
+    AdmitToModel,
+    BytesDone,
+    DropRevoked,
+    FetchedModel,
+    NoteTokens,
+    RemoveModels,
+    ScanFolder,
+    StoredModel,
+    StoreEvent,
+)
 from mesh.weights.hub.listings import listing_of
-from mesh.weights.locate import candidates, exists, places, root_of
+from mesh.weights.locate import candidates, exists, places, root_of, shown
 from mesh.weights.same_machine import SameMachine
 from mesh.weights.texts import keep
 from mesh.wire.v1 import peer_pb2
@@ -117,6 +129,7 @@ class SiteWeights:
         outlines: Path | None = None,
         online: bool = False,
         download_drafts: bool = False,
+        sharing: Path | None = None,
     ) -> None:
         """Create the components. The less obvious arguments:
 
@@ -127,16 +140,21 @@ class SiteWeights:
         - `trust_weights`, `trust_texts`: patterns of site names, see `PeerConfig`.
         - `hub` fetches the outline of a model that is not stored here into the folder `outlines`.
         - `online`: whether this site may contact the hub. `download_drafts`: also for draft models of its choice.
+        - `sharing`: the file of `FileSharing`.
         """
         self.site = site
         self.published = PublishedModels(published)
-        self.local = LocalModels(site, withhold=withhold, publish=publish, held=held)
+        self.sharing = FileSharing(site, sharing)
+        folders = [published] if models is None else [published, models]
+        self.local = LocalModels(
+            site, withhold=withhold, publish=publish, held=held, sharing=self.sharing, folders=folders
+        )
         self._hashing = FolderHasher(store, self.local, self._open_found)
         #: Returns whether a site, this one included, may now send, receive or relay bytes of spare copies.
         self.shares_spares: Callable[[str], bool] = lambda site: True
         self.tickets = Tickets(site, store, delay_s, lambda other: self.shares_spares(other))  # noqa: PLW0108 - set later
         self.fetches = Fetches(
-            site, store, self.tickets, held=held, trusted=lambda other: matches(other, trust_weights)
+            site, store, self.tickets, held=self.local.entries, trusted=lambda other: matches(other, trust_weights)
         )
         self.loaded_layers = LoadedLayers(store)
         self.files = FileExchange(store, self.tickets)
@@ -144,12 +162,13 @@ class SiteWeights:
             site,
             models,
             self.published,
-            announced=self.fetches.announced,
+            announced=lambda: self.fetches.announced(held()),
             trust_texts=trust_texts,
             is_outlined=self._is_outlined,
             holdings=self.local.holdings,
             found=lambda: self.local.found,
             fingerprints=self.local.announced_fingerprints,
+            is_private_at_hub=self.local.is_private_at_hub,
         )
         self.hub_models = HubModels(
             site,
@@ -159,6 +178,7 @@ class SiteWeights:
             trusted=lambda other: matches(other, trust_weights),
             has_copy=self._has_copy,
             elsewhere=self.fetches.elsewhere,
+            is_private=self.local.is_private_at_hub,
         )
         self.drafters = DraftSearch(
             self.local,
@@ -166,6 +186,7 @@ class SiteWeights:
             downloads=online and download_drafts,
             trusted=lambda other: matches(other, trust_weights),
             ask_to_hash=self._ask_to_hash,
+            is_published=lambda name: name in self.published,
         )
         self._peer: Callable[[str], Remote] | None = None
         self._outlines = outlines
@@ -180,7 +201,7 @@ class SiteWeights:
         self._models = models
         self._texts = texts
         self._offering: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
-        self._offers: dict[str, tuple[float, bytes]] = {}
+        self._offers: dict[str, tuple[float, WeightsOffer]] = {}
 
     def attach(
         self,
@@ -274,6 +295,16 @@ class SiteWeights:
     def _outline(self, model: str) -> Outline | None:
         return None if self._outlines is None else find_outline(model, self._outlines)
 
+    async def note_downloads(self) -> None:
+        """Find out which copies are shared, of those that no offer has described: an earlier release has left them."""
+        rows = [row for row in self.local.rows if row["cached"] and row.get("hub")]
+        rows = [row for row in rows if not (self.local.is_shared_row(row) or self.sharing.is_private_copy(row["root"]))]
+
+        def downloaded() -> list[bytes]:
+            return [row["root"] for row in rows if self._outline(row["name"])]
+
+        await self.local.note_shared(await on_disk("this site's models", downloaded) if rows else ())
+
     def forget_outline(self, model: str) -> None:
         """Delete a model's cached outline, so that its name is looked up at the hub again. Blocks on disk."""
         if self._outlines is not None:
@@ -309,7 +340,8 @@ class SiteWeights:
         # A model to train, or a draft model, has no plan by which sites could share the download.
         await self.hub_models.download(outline, known.inspected, {self.site: None}, lambda site: on_progress)
         root = await self.hub_models.manifest(outline, known.inspected)
-        async with self.fetches.fetched(root, known.name, None, (), unheard):
+        await self.local.note_shared([root])
+        async with self.fetches.fetched(root, known.name, None, (), unheard, with_token=True):
             if not await self.hub_models.has_same_headers(outline, root):
                 await trio.to_thread.run_sync(self.forget_outline, known.name)
                 raise ModelError(f"the headers of {known.name} were damaged on their way from the hub: submit it again")
@@ -323,18 +355,29 @@ class SiteWeights:
 
         return await on_disk(model, look)
 
-    async def inspect(self, model: str) -> ModelInfo:
-        """Inspect a model, from this site's files or from those of other sites. Raises ModelError."""
+    async def inspect(self, model: str, *, is_foreign: bool = False) -> ModelInfo:
+        """Inspect a model, from this site's files or from those of other sites. Raises ModelError.
+
+        A job that `is_foreign`, because it was submitted elsewhere, gets neither private files nor this site's token.
+        """
         try:
             path = await on_disk(model, partial(self.names.located, model))
+            if is_foreign and not await on_disk(model, lambda: any(map(self.local.is_shared, places(path)))):
+                raise ModelMissing(f"{self.site} does not share {shown(model)}")
             await self._fetch_outline_soon(path)
         except (ModelMissing, HubUnavailable) as missing:
             root, name = self.names.root(model, str(missing))
+            unshared = ModelError(f"no site shares {shown(model)}: submit it by its path at the site that has the file")
+            if self.local.is_private_root(root):
+                raise unshared from None
             # The fingerprints are read with the root, because the other site may replace its files during the fetch.
             file = ModelFile(name, self.names.fingerprint_of(name, root))
             projectors = self._projectors(file)
-            async with self.fetches.fetched(root, name, None, (), unheard) as found:
+            async with self.fetches.fetched(root, name, None, (), unheard, with_token=not is_foreign) as found:
                 info = await self._inspector(found.path)
+            if self.sharing.is_private_copy(root) and not self.local.is_shared_root(root):
+                raise unshared from None  # it has arrived for a job meanwhile
+            await self.local.note_shared([root])
             content = ModelContent(root.hex(), "", name, root)
             info = _with_files(info, file, projectors)
         else:
@@ -347,8 +390,9 @@ class SiteWeights:
                 source = await on_disk(model, partial(_source, path, info.path))
                 file = ModelFile(name, await self.refresh_with_projector(name, source), source)
                 info = _with_files(info, file, self._projectors(file))
-                self.local.note_opened(info.path, name)
-                info = replace(info, is_withheld=self.local.withheld(name, info.path))
+                self.local.note_opened(info.path, name, content.id)
+                is_private = not self.local.is_shared(info.path)
+                info = replace(info, is_withheld=self.local.withheld(name, info.path), is_private=is_private)
         tokenizer = await trio.to_thread.run_sync(keep, info.tokenizer, self._texts, info.spec.name)
         if content.path and not await self._files_match(content.path, content.id):
             raise ModelError(
@@ -432,12 +476,26 @@ class SiteWeights:
                 return await self._adopted(info, path, ModelContent(info.content, path, info.spec.name))
         if not offer:
             raise ModelMissing(f"{self.site} has to know by its content which model {model} is")
-        wanted = WeightsOffer.read(offer)
+        wanted = await self._accept(offer)
         content = ModelContent(info.content, "", wanted.name, wanted.root, origin=wanted.origin)
-        async with self.fetches.fetched(
-            wanted.root, wanted.name, None, wanted.sources, unheard, origin=wanted.origin
-        ) as found:
+        async with self._fetching(wanted)(None, wanted.sources, unheard) as found:
             return await self._adopted(info, found.path, content)
+
+    async def _accept(self, offer: bytes) -> WeightsOffer:
+        """Parse the offer of a job's owner, and record what it says about sharing. Raises RequestError."""
+        wanted = WeightsOffer.read(offer)
+        self.sharing.note_offer(wanted.job, wanted.key, wanted.root, wanted.name)
+        if not wanted.is_shared:
+            self.sharing.note_copy(wanted.root, is_shared=False)
+        await self.local.note_shared([wanted.root] if wanted.is_shared else ())
+        return wanted
+
+    def _fetching(self, wanted: WeightsOffer) -> Callable[..., AbstractAsyncContextManager[FetchedModel]]:
+        """`Fetches.fetched` for the model and the job of an offer."""
+        with_token = self.sharing.is_submitted_here(wanted.job)
+        return partial(
+            self.fetches.fetched, wanted.root, wanted.name, origin=wanted.origin, key=wanted.key, with_token=with_token
+        )
 
     async def _adopted(self, info: ModelInfo, path: str, content: ModelContent) -> ModelInfo:
         tokenizer = Path(path)
@@ -456,18 +514,29 @@ class SiteWeights:
         kept = await trio.to_thread.run_sync(keep, tokenizer, self._texts, info.spec.name)
         return replace(info, path=path, tokenizer=kept, draft=draft)
 
-    async def offer(self, model: str, content: str, progress: ProgressListener = unheard) -> bytes:
-        """Build the packed `WeightsOffer` that lets another site serve a job of `model`.
+    async def offer(self, model: str, content: str, progress: ProgressListener = unheard, job: str = "") -> bytes:
+        """Build the packed `WeightsOffer` that lets another site serve this peer's `job`, or one of its rings.
+
+        Without a `job` it only identifies `model`.
 
         `content` is the model's content id from when the job began (`ModelInfo`). Hashes the files if needed, reporting
         to `progress`. Raises ModelError if the files have changed.
         """
+        made = await self._recent_offer(model, content, progress)
+        if job := job_of_ring(job):
+            made = replace(made, job=job, key=self.sharing.offer(job, made.root, made.name))
+            await self.sharing.save()
+            # Only now does a successor recognise the holders of a private adapter.
+            made = replace(made, sources=tuple(self.fetches.holders(made.root, made.name, made.sources)[:MAX_HELD]))
+        return made.packed()
+
+    async def _recent_offer(self, model: str, content: str, progress: ProgressListener) -> WeightsOffer:
         async with self._offering.setdefault(content, trio.Lock()):
-            ends_at, packed = self._offers.get(content, (0.0, b""))
-            if trio.current_time() > ends_at:
-                packed = (await self._make_offer(model, content, progress)).packed()
-                self._offers = {content: (trio.current_time() + OFFER_S, packed)}
-        return packed
+            ends_at, made = self._offers.get(content, (0.0, None))
+            if made is None or trio.current_time() > ends_at:
+                made = await self._make_offer(model, content, progress)
+                self._offers = {content: (trio.current_time() + OFFER_S, made)}
+        return made
 
     async def _make_offer(self, model: str, content: str, progress: ProgressListener) -> WeightsOffer:
         known = self._contents.get(content)
@@ -494,9 +563,9 @@ class SiteWeights:
         if not gives and not (known.root and sources):
             raise ModelError(self._changed(known), reason=REPLACED if await is_replaced(known) else "")
         revision = revision_of(Path(known.path)) if known.path else ""
-        return WeightsOffer(
-            known.root, known.name, self.site, tuple(sources[:MAX_HELD]), revision, withheld, known.origin
-        )
+        made = WeightsOffer(known.root, known.name, self.site, tuple(sources[:MAX_HELD]), revision, withheld)
+        is_shared = self.local.is_shared_root(known.root) or (bool(known.path) and self.local.is_shared(known.path))
+        return replace(made, origin=known.origin, is_shared=is_shared)
 
     async def serves(self, model: str, job: JobModel) -> bool:
         """Whether a job of this site runs the same model files that the name `model` resolves to now. Hashes
@@ -561,17 +630,19 @@ class SiteWeights:
                 if not spare:
                     self._note_loaded(a, path, a.content)
                 name = held_name(a.model) if known is None else known.name
-                self.local.note_opened(path, name, for_shard=True)
+                self.local.note_opened(path, name, a.content, for_shard=True)
                 if known is not None and a.cache.disk_tier and await on_disk(path, partial(_hashes_ahead, path, a)):
                     self._hashing.begin([path], known.name)
                 return
+        job = job_of_ring(a.job)
         if offer:
-            wanted = WeightsOffer.read(offer)
-        elif known is None:
+            wanted = await self._accept(offer)
+        elif known is None or self._needs_offer(job, known):
             self._hashing.begin(paths, held_name(a.model))
             raise ModelMissing(f"{self.site} has to know by its content which model {a.model} is")
         else:
-            wanted = WeightsOffer.read(await self.offer(a.model, a.content, progress))
+            made = await self._recent_offer(a.model, a.content, progress)
+            wanted = replace(made, job=job, key=self.sharing.key_of(job))
         # Gossip lists only some of a site's models, so the holders that it names may all lack a block. A successor thus
         # takes only what it has here, and otherwise asks for the owner's offer.
         alone = self._is_alone(wanted) or not (offer or self.is_source(a.content))
@@ -579,23 +650,13 @@ class SiteWeights:
         def refusal(why: str) -> str:
             if known is not None and known.path:
                 return self._changed(known, why)
-            rows = {row["path"]: bytes(row["root"]) for row in self.local.rows}
+            rows = {row["path"]: bytes(row["root"]) for row in self.local.rows if self.local.is_shared_row(row)}
             others = {path: rows[path] for path in paths if rows.get(path, wanted.root) != wanted.root}
             return wanted.refusal(self.site, others, why)
 
         await self.loaded_layers.tell()
-        fetching = self.fetches.fetched(
-            wanted.root,
-            wanted.name,
-            a,
-            wanted.sources,
-            progress,
-            cut=cut,
-            own=paths,
-            alone=alone,
-            origin=wanted.origin,
-            refusal=refusal,
-            spare=spare,
+        fetching = self._fetching(wanted)(
+            a, wanted.sources, progress, cut=cut, own=paths, alone=alone, refusal=refusal, spare=spare
         )
         async with AsyncExitStack() as stack:
             try:
@@ -609,7 +670,13 @@ class SiteWeights:
         if not spare:
             self._note_loaded(a, found.path, found.content)
         if found.content:
-            self.local.note_opened(found.path, wanted.name, for_shard=True)
+            self.local.note_opened(found.path, wanted.name, found.content, for_shard=True)
+
+    def _needs_offer(self, job: str, known: ModelContent) -> bool:
+        """Whether a job must not use what this site knows of its model from another job."""
+        if known.outline:  # this site would download it with its token
+            return not self.sharing.is_submitted_here(job)
+        return self.local.is_private_root(known.root) and not self.sharing.has_offer(job, known.root)
 
     def _note_loaded(self, a: Assignment, path: str, content_id: str) -> None:
         """Record where a shard's files were. Those in the cache have no `content_id`, and nobody replaces them."""
@@ -638,10 +705,8 @@ class SiteWeights:
         With `shard`, only what that shard reads is fetched (for `cut`, see `mesh.weights.ranges.wanted`). The folder is
         not evicted during the block. Raises ModelError if no site sends the blocks.
         """
-        wanted = WeightsOffer.read(offer)
-        async with self.fetches.fetched(
-            wanted.root,
-            wanted.name,
+        wanted = await self._accept(offer)
+        async with self._fetching(wanted)(
             shard,
             wanted.sources,
             progress,
@@ -649,7 +714,6 @@ class SiteWeights:
             whole=shard is None,
             own=await self._candidates(wanted.name),
             alone=self._is_alone(wanted),
-            origin=wanted.origin,
             refusal=lambda why: wanted.refusal(self.site, {}, why),
         ) as found:
             yield found.path
@@ -707,17 +771,24 @@ class SiteWeights:
         if len(request.root) != 32:
             raise RequestError("a root has 32 bytes")
         await self._hashing.find(request.root, request.name, TICKET_S / 2)
+        with_token = self.sharing.relays_with_token(request.job_key)
         ticket = await self.tickets.give(
             request.site,
             request.address,
-            partial(AdmitToModel, root=request.root, relay=not request.held_only),
+            partial(AdmitToModel, root=request.root, relay=not request.held_only, with_token=with_token),
             spare=request.spare,
         )
         # The store reports its models before any reply, so a model that it issued a ticket for is among the rows.
         rows = [row for row in self.local.rows if has_root(row, request.root)]
-        if not rows or any(self.local.withheld(row["name"], row["path"]) for row in rows):
+        if not rows or not all(self._sends(row, request.job_key) for row in rows):
             raise NotAllowed(f"{self.site} does not send this model")
         return ticket
+
+    def _sends(self, row: StoredModel, key: bytes) -> bool:
+        """Whether a site with this key of a job may fetch a model."""
+        if self.local.withheld(row["name"], row["path"]):
+            return False
+        return self.local.is_shared_row(row) or self.sharing.opens(key, row["root"], is_copy=row["cached"])
 
 
 def _with_files(info: ModelInfo, file: ModelFile, projectors: Sequence[ModelFile]) -> ModelInfo:

@@ -90,7 +90,7 @@ class Delegator:
         granted: frozenset[str] | None = None
         if not offer:
             with suppress(MeshError):  # the site may see the same files
-                offer = await self._view.offer(job.model, job.content, unheard)
+                offer = await self._view.offer(job.model, job.content, unheard, job.id)
         while serving is not None and ring.is_ready and ring.counter == counter and ring.plan is not None:
             sending = frozenset(job.rights.granted), prefixes.version
             if sending != (granted, version):

@@ -199,7 +199,8 @@ class DraftChoice:
 
     def _may_fetch(self, candidate: DraftCandidate, plain: Plan) -> bool:
         """Whether a candidate's files may be moved for the job."""
-        return is_large(plain) and may_fetch_draft(candidate.sites, self._ring.wanted, self._ring.owner)
+        may_move = not candidate.is_private or plain.ring[0] == self._ring.owner
+        return may_move and is_large(plain) and may_fetch_draft(candidate.sites, self._ring.wanted, self._ring.owner)
 
     async def _tried(self, info: ModelInfo, plain: Plan, candidate: DraftCandidate) -> tuple[ModelInfo, Plan, str]:
         """Inspect a candidate and plan with it. Returns the model, the plan, and any objection to them."""
@@ -219,6 +220,8 @@ class DraftChoice:
             self.refuse(candidate.name)
             return info, plain, "it cannot be read, or has another tokenizer"  # the error may name a private path
         assert found.draft is not None
+        if found.draft.is_private and drafted.model.drafting is None:
+            return info, plain, f"{self._ring.owner} does not share it; name it as the draft"
         if not _can_run(found.draft, drafted, self._view.recent()):
             return info, plain, f"{drafted.stages[0].rank0.key} lacks its backend"
         return found, drafted, objection(plain, drafted) or self._over_quota(drafted)

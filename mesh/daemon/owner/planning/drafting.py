@@ -110,12 +110,20 @@ def token_bytes(info: ModelInfo) -> int:
     return 0 if info.draft is None else _bytes(info.draft, 1)[1]
 
 
+def leaks_draft(info: ModelInfo, plan: Plan, ring: RingState) -> bool:
+    """Whether a plan would send a private draft model, which its job does not name, to another site."""
+    if info.draft is None or not info.draft.is_private or ring.wanted.draft_model or plan.model.drafting is None:
+        return False
+    sites = {plan.stages[0].rank0.site, *(each.stages[0].rank0.site for each in plan.replicas)}
+    return sites.union(standby.site for standby in plan.standbys if standby.stage == 0) != {ring.owner}
+
+
 def assigned(info: ModelInfo, plan: Plan, ring: RingState) -> Assignment | None:
     """The assignment of the whole draft model, for the first stage's worker; None if the plan has no draft model.
 
     It is identical in every epoch, so a worker keeps the draft model through a recovery.
     """
-    if info.draft is None or plan.model.drafting is None:
+    if info.draft is None or plan.model.drafting is None or leaks_draft(info, plan, ring):
         return None
     spec = info.draft.spec
     return Assignment.of(

@@ -27,7 +27,7 @@ from mesh.daemon.owner.dropped import DROPPED, dropped
 from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.planning.capacity import answering, priced_devices, restored, withholds_rent
 from mesh.daemon.owner.planning.draft_choice import DraftChoice
-from mesh.daemon.owner.planning.drafting import chance_of, planned, token_bytes, with_counted_head
+from mesh.daemon.owner.planning.drafting import chance_of, leaks_draft, planned, token_bytes, with_counted_head
 from mesh.daemon.owner.planning.encodings import measure_hops, with_former_codes
 from mesh.daemon.owner.planning.estimates import estimate, with_served_layers, with_stores
 from mesh.daemon.owner.planning.former import former_if_alike, ring_index, still_fits
@@ -548,7 +548,14 @@ class RingPlanner:
         terms: MoveTerms = _UNMEASURED,
     ) -> Plan:
         ring, job = self._ring, self._ring.job
-        plan_on = partial(self._search, info, previous=previous, evictable=evictable, terms=terms)
+
+        async def plan_on(snapshot: Snapshot, constraints: Constraints) -> Plan:
+            search = partial(self._search, previous=previous, evictable=evictable, terms=terms)
+            found = await search(info, snapshot, constraints)
+            if leaks_draft(info, found, ring):
+                return await search(replace(info, draft=None), snapshot, constraints)
+            return found
+
         if info.is_withheld and not constraints.survive:  # other sites come last: they may withhold a copy too
             holders = withheld_sites(snapshot, info.spec.name, [ring.owner, *(previous.sites if previous else ())])
             with contextlib.suppress(TopologyError):

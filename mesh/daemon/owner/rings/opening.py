@@ -71,7 +71,7 @@ class ModelOpener:
         job = self._job
         if job.plan is None:
             await self._wake_source(ring, waking, has_served=has_served)
-            if self._hub is not None:
+            if self._hub is not None and not job.offer:  # a job from another site gets none of this site's token
                 await self._hub.fetch(job.model, partial(self._report_fetch, ring))
             if ring.state == JobState.FETCHING:
                 ring.set_progress(JobProgress())

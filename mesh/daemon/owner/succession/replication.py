@@ -125,7 +125,7 @@ class JobReplicator:
         async def offer() -> None:
             nonlocal weights, is_hashing, has_no_offer
             try:
-                weights = await self._view.offer(job.model, job.content, unheard)
+                weights = await self._view.offer(job.model, job.content, unheard, job.id)
             except MeshError as error:
                 logger.warning("job %s could not be taken over at %s: %s", job.id, site, error)
                 has_no_offer = True

@@ -159,7 +159,7 @@ class TrainingRun(Workload):
         if spec.model and not spec.weights:
             self._transition(JobState.FETCHING)
             info = await self._inspect(spec.model)
-            model, offer = info.spec, await self._view.offer(spec.model, info.content, unheard)
+            model, offer = info.spec, await self._view.offer(spec.model, info.content, unheard, self.job.id)
             self.job.set_work(replace(spec, weights=offer).packed())
         self._transition(self._connecting_state)
         self._pipeline = await pipeline_for(
