@@ -43,7 +43,7 @@ _NO_DECODERS: Final[Mapping[str, str]] = {
     "clef": "a classifier of its own kind",
     **dict.fromkeys(("dream", "llada", "llada-moe", "rnd1"), "a diffusion model"),
     **dict.fromkeys(("dflash", "eagle3", "gemma4-assistant"), "a draft head for another model"),
-    **dict.fromkeys(("pockettts", "qwen3tts", "wavtokenizer-dec"), "a speech model"),
+    **dict.fromkeys(("kokoro", "pockettts", "qwen3tts", "tiny-voca", "wavtokenizer-dec"), "a speech model"),
     "clip": "a projector for images or sound",
     "t5": "an encoder with a decoder",
 }
