@@ -538,7 +538,7 @@ async def test_successors_are_told_how_often_a_request_broke_a_replica(tmp_path,
 
 
 async def test_a_request_of_the_record_breaks_the_ring_once_at_most_unless_its_client_is_back(tmp_path, autojump_clock):
-    async with three_sites(tmp_path) as (world, job):
+    async with three_sites(tmp_path, stages=2) as (world, job):
         heir, message = world.registries[job.successors.sites[0]], request(job)
         had = await read(world.registries["a"], message, 20)
         world.poison[1, 2, 3] = 22
@@ -548,6 +548,17 @@ async def test_a_request_of_the_record_breaks_the_ring_once_at_most_unless_its_c
         assert heir.requests.get(message.request) is None
         world.poison.clear()
         assert had + await read(heir, request(job, received=had)) == expected(TOKENS)
+
+
+async def test_only_a_successor_that_computes_gets_a_request_and_any_goes_on_with_it(tmp_path, autojump_clock):
+    async with three_sites(tmp_path) as (world, job):
+        had = await read(world.registries["a"], request(job), 20)
+        await trio.sleep(1)
+        copies = {site: world.successors[site]._followed[job.id, "a"].record for site in job.successors.sites}
+        assert {site for site, record in copies.items() if list(record.requests())} == job.sites == {"b"}
+        world.lose("a")
+        await trio.sleep(3)
+        assert had + await read(world.registries["c"], request(job, received=had)) == expected(TOKENS)
 
 
 def lacking_the_model(monkeypatch, hashing_s):

@@ -453,6 +453,12 @@ class RingSet(Lifecycle):
         return frozenset[str]().union(*(ring.sites for ring in self.rings))
 
     @property
+    def serving_sites(self) -> frozenset[str]:
+        """The sites of the rings that serve now, with those of their standbys and mirrors."""
+        plans = [ring.standbys.with_mirrors(ring.plan) for ring in self.rings if ring.is_ready and ring.plan]
+        return frozenset(each.site for plan in plans for each in (*plan.shards, *plan.standbys))
+
+    @property
     def held_bytes(self) -> dict[str, int]:
         """The memory that the listed rings need, by `site/device`, with standbys but without spare memory."""
         if self.ended or self.plan is None or self.wakes is not None:

@@ -36,7 +36,7 @@ def successors(
 ) -> tuple[str, ...]:
     """Choose a job's successors (backup owners), in takeover order.
 
-    Successors see prompts and answers, so they are among the sites that may (`topology.placement`).
+    An owner sees prompts and answers, so successors are among the sites that may (`topology.placement`).
     Sites that are `sleeping` when idle come last, and one successor is outside the owner's region if any site is. With
     `survive=region` that one comes first, because the second successor waits for the first.
     A drained site gets nothing new, but one of the `present` successors stays while no other site can take its place.

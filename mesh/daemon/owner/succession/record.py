@@ -1,5 +1,7 @@
 """The record of a job that its successors keep: the submission, the rings, and the running requests. Pure.
 
+A successor gets the requests only if it computes for the job (`mesh.daemon.owner.succession.replication`).
+
 The owner sends deltas a few times a second, asynchronously to the clients' streams. So a successor's copy may lack the
 last tokens. Those are recomputed, and come out the same.
 """
@@ -288,6 +290,10 @@ class SuccessorCursor:
                 self._rings[request] = record.requests.add(id=request).ring = ring
             self._tokens[request] = known
         return record if record.ByteSize() else None
+
+    def has_sent(self, stream: RecordedStream) -> bool:
+        """Whether the successor has this request."""
+        return stream.message.request in self._tokens
 
     def _fits(self, stream: RecordedStream) -> bool:
         """Whether a request fits into the record. One that was sent is not measured again: that serialises it."""

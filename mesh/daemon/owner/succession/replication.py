@@ -47,7 +47,7 @@ class JobReplicator:
         self._view = view
         self._appointments = appointments
         self._on_change = on_change
-        self._seen: tuple[frozenset[tuple[object, ...]], bool] = frozenset(), False
+        self._seen: frozenset[tuple[object, ...]] = frozenset()
         #: The jobs that have their successors, by id. A job that comes back to this site is another object.
         self._appointed: dict[str, OwnedJob] = {}
         #: The jobs that this site has owned while their constraints allowed it.
@@ -70,9 +70,11 @@ class JobReplicator:
             job = coordinator.job
             if job.ended or self._registry.closing or not is_confined(job.wanted):
                 continue
-            why = to_leave([job.owner], self._view.recent(), job.wanted, self._view.trusts).get(job.owner)
-            if why is None:
+            leaving = to_leave([job.owner, *job.successors.sites], self._view.recent(), job.wanted, self._view.trusts)
+            if (why := leaving.pop(job.owner, None)) is None:
                 self._allowed.add(job.id)
+            elif leaving:  # those successors are about to be replaced
+                continue
             elif (job.ownership.appointments or job.id in self._allowed) and job.successors.in_sync(job.counter):
                 logger.warning("job %s goes to %s, because this site is %s", job.id, job.successors.sites[0], why)
                 self._registry.pass_on(coordinator)
@@ -94,11 +96,11 @@ class JobReplicator:
         snapshot = self._view.recent()
         changed, sleeping = False, self._view.sleepers.when_idle()
         sites = frozenset((s.name, s.region, s.trusted, s.drained, s.name in sleeping) for s in snapshot.sites)
-        if (sites, has_marks := self._view.has_marks()) != self._seen:
-            self._seen, self._appointed = (sites, has_marks), {}
+        if sites != self._seen:
+            self._seen, self._appointed = sites, {}
         for job in filter(self._lacks_successors, jobs.values()):
             able = snapshot
-            if needs_marks(job.wanted) and has_marks:
+            if needs_marks(job.wanted):
                 able = snapshot.without(compat.without_marks(snapshot, self._view.release))
             wanted = successors(job.id, job.owner, job.wanted, able, sleeping=sleeping, present=job.successors.sites)
             if wanted != job.successors.sites:
@@ -111,6 +113,9 @@ class JobReplicator:
 
     async def stream_record(self, request: peer_pb2.FollowRequest, site: str, send: Send) -> None:
         """Stream a job's state to the successor `site`: first in full, then each change, until the job has ended.
+
+        Only a site that computes for the job gets its requests. Any other resumes them when their clients, or the peers
+        that those have asked, send them again.
 
         Raises JobNotFound, and NotAllowed if `site` is not, or is no longer, one of the job's successors.
         """
@@ -144,11 +149,15 @@ class JobReplicator:
                     is_ready = not (request.preparing or is_hashing or has_no_offer)
                     if fingerprint != (fingerprint := (*_fingerprint(coordinator), weights)):
                         packed = self._packed(coordinator, weights)
-                    streams = self._registry.requests.resumable(job.id)
+                    computes = site in job.serving_sites
+                    streams = self._registry.requests.resumable(job.id) if computes or site in job.sites else []
+                    if not computes:  # between two epochs it keeps the requests that it has, and gets no others
+                        streams = list(filter(cursor.has_sent, streams))
                     delta = cursor.delta(packed, streams, coordinator.requests.rings_of_requests())
                     delta = delta or peer_pb2.JobRecord()
-                    prefixes, version = coordinator.requests.prefixes_since(version)
-                    delta.prefixes.extend(prefixes)
+                    if computes:  # a guessed text can be checked against their hashes
+                        prefixes, version = coordinator.requests.prefixes_since(version)
+                        delta.prefixes.extend(prefixes)
                     await send(delta)
                     if packed and is_ready:
                         mark_synced(counter)
