@@ -183,7 +183,7 @@ class ControlPlane:
             proves=proves,
             clock=s.clock,
             switch=s.switch,
-            trusts=lambda other: s.cluster is None or s.cluster.identity.trusts(other),
+            trusts=lambda other: s.cluster is not None and s.cluster.identity.trusts(other),
         )
         reaching.begin(self.view)
         forward = (lambda site, address: "") if s.switch is None else s.switch.forward

@@ -1,7 +1,7 @@
 """The cluster's trust marks: the authority's signed list of the sites that `trusted_only` may use.
 
 A mark is on a site's key, so a site that later enrols under the same name does not inherit it. Marks are kept and
-spread as the policy is (`mesh.identity.policy`). A cluster whose authority never signed a list trusts every site.
+spread as the policy is (`mesh.identity.policy`). A site without a mark is never trusted.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class TrustMarks:
 
     def trusts(self, site: SiteCertificate | None) -> bool:
         """Whether `trusted_only` may use the site with this certificate. None is a site whose key is unknown."""
-        return not self.signed or (site is not None and site.fingerprint in self.keys)
+        return site is not None and site.fingerprint in self.keys
 
     def following(self, key: PrivateKey, issuer_since_s: int, now: float, keys: Collection[bytes]) -> bytes:
         """Sign the marks that replace these. Raises IdentityError if there are too many."""

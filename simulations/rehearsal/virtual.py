@@ -182,7 +182,7 @@ class Simulation(SimulatedMesh, CheckedRun):
         for site in scenario.snapshot.sites:
             if site.drained:
                 self.sites[site.name].drain(True)
-        if not all(site.trusted for site in scenario.snapshot.sites):
+        if any(job.constraints.get("trusted_only") for job in scenario.jobs):
             self.call(self._mark_trusted, self.identities.hub, user="")
         self._load_jobs()
         for number, load in enumerate(scenario.loads):
@@ -230,11 +230,10 @@ class Simulation(SimulatedMesh, CheckedRun):
         self._observer.jobs[submitted.id] = job
 
     async def _mark_trusted(self, client: Client) -> None:
-        """Do what `mesh trust` does. The first mark ends the trust in all other sites."""
+        """Do what `mesh trust` does."""
         sites, connection = self.scenario.snapshot.sites, client._connection
-        for trusted, names in (True, list(self.sites)), (False, [s.name for s in sites if not s.trusted]):
-            request = TrustRequest(sites=names, trusted=trusted)
-            await unary(connection, IdentityStub(connection.transport).SetTrust, request, "trust", LOADING_S)
+        request = TrustRequest(sites=[site.name for site in sites if site.trusted], trusted=True)
+        await unary(connection, IdentityStub(connection.transport).SetTrust, request, "trust", LOADING_S)
 
     def call(self, work: Callable[[Client], Awaitable[None]], site: str, *, user: str = OPERATOR) -> None:
         """Run `work` with a client at a site, until it has ended. Raises what `work` raises."""

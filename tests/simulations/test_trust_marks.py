@@ -7,6 +7,7 @@ import pytest
 from mesh.daemon.network.view import MeshView
 from mesh.errors import PlanError
 from mesh.identity.errors import Damaged
+from mesh.identity.marks import TrustMarks
 from mesh.rpc.client_bridge import unary
 from mesh.version import Release
 from mesh.wire.v1.identity_pb2 import TrustRequest
@@ -33,15 +34,31 @@ def used(job):
     return {*job.sites, *job.successors.sites}
 
 
-def test_every_site_is_trusted_until_the_first_mark_and_none_after_the_last():
+def test_trusted_only_is_refused_before_the_first_mark_and_after_the_last():
     with running() as mesh:
-        job = mesh.submit(ONLY)
-        assert any("trusted_only excludes no site" in line for line in job.plan.why)
-        mesh.cancel("a", job)
-        mark(mesh, "b")
-        mark(mesh, "b", trusted=False)
-        with pytest.raises(PlanError, match="trusted_only"):
-            mesh.submit(ONLY)
+        for _ in range(2):
+            for call in (
+                lambda client: client.submit("toy", "auto", ONLY),
+                lambda client: client.plan("toy", "auto", ONLY),
+            ):
+                with pytest.raises(PlanError, match="trusted_only: no site is marked"):
+                    mesh.ask("a", call)
+            mark(mesh, "b")
+            mark(mesh, "b", trusted=False)
+
+
+def test_a_job_does_not_widen_when_its_site_has_no_marks_any_more():
+    with running() as mesh:
+        mark(mesh, "ab")
+        mesh.submit(ONLY)
+        for cluster in mesh.simulation.identities.clusters.values():
+            cluster.identity.marks = TrustMarks()
+        mesh.wait(20)
+        (job,) = mesh.jobs()
+        assert "c" not in used(job) | {worker.site for worker in mesh.simulation.floor.workers}
+        assert job.waiting and job.owner == "a"
+        mark(mesh, "ab")
+        assert mesh.answers("a", mesh.served())
 
 
 def test_a_job_waits_rather_than_recover_at_an_unmarked_site_also_after_a_restart():
@@ -98,14 +115,12 @@ def test_a_stored_plan_is_not_restored_at_a_site_that_has_lost_its_mark_meanwhil
         assert leaving not in used(job) and not job.recovery_log.last_loss
 
 
-def test_a_peer_that_knows_no_marks_is_no_successor_once_there_are_any(monkeypatch):
+def test_a_peer_that_knows_no_marks_is_no_successor(monkeypatch):
     real = MeshView.release
     monkeypatch.setattr(MeshView, "release", lambda view, at: Release("0.3.0", 2, 3) if at == "c" else real(view, at))
     with running() as mesh:
-        job = mesh.submit(ONLY | {"sites": ["a", "b", "c"]})
-        assert "c" in job.successors.sites
         mark(mesh, "abc")
-        assert job.successors.sites == ("b",)
+        assert mesh.submit(ONLY).successors.sites == ("b",)
 
 
 def test_a_site_cannot_vouch_for_itself():

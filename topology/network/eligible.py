@@ -100,10 +100,8 @@ def unmatched(snapshot: Snapshot, constraints: Constraints) -> tuple[str, ...]:
         for pattern in constraints.exclude_regions
         if not _matches_any(regions, pattern)
     ]
-    # A refusal would break programs that pass these on a mesh without marks or prices.
     if constraints.trusted_only and all(site.trusted for site in sites):
-        advice = "name those that you trust with sites=A,B, or mark them with `mesh trust`"
-        lines.append(f"trusted_only excludes no site: all count as trusted; {advice}")
+        lines.append("trusted_only excludes no site: all are marked as trusted")
     has_prices = any(site.price_per_hour or any(each.price_per_hour for each in site.devices) for site in sites)
     if constraints.max_price_per_hour is not None and not has_prices:
         lines.append("max_price_per_hour excludes no site: none has a price; avoid costly ones with exclude_sites=A,B")

@@ -14,7 +14,7 @@ Sites = Annotated[list[str], typer.Argument(metavar="SITE...", help="Members of 
 def trust(sites: Sites, *, peer: Peer = None, json: Json = False, debug: Debug = False) -> None:
     """Mark sites as trusted, for jobs with trusted_only.
 
-    From the first mark on, only marked sites are trusted. `mesh members` lists them.
+    Only marked sites are trusted. `mesh members` lists them.
 
     Example: mesh trust ams fra
     """

@@ -188,7 +188,7 @@ class ClusterView(Protocol):
         ...
 
     def has_marks(self) -> bool:
-        """Whether the cluster has trust marks, so that only marked sites are trusted."""
+        """Whether any known site, present or not, is marked as trusted."""
         ...
 
     def release(self, site: str) -> Release:

@@ -108,7 +108,7 @@ class MeshView:
         proves: Proves = by_id,
         clock: Callable[[], float] = time.monotonic,
         switch: Switching | None = None,
-        trusts: Callable[[str], bool] = lambda site: True,
+        trusts: Callable[[str], bool] = lambda site: False,
     ) -> None:
         """`cut` are addresses that a simulation makes unreachable. `proves` checks that a site owns a job.
 
@@ -398,8 +398,8 @@ class MeshView:
         return self._trusts(site)
 
     def has_marks(self) -> bool:
-        """Whether the cluster ever marked a site as trusted. Until then even an unknown site is trusted."""
-        return not self.trusts("")
+        """See `ClusterView.has_marks`."""
+        return any(map(self.trusts, self.labels()))
 
     def release(self, site: str) -> Release:
         """The software release that a site runs, from gossip. A site that published none counts as 0.1.0."""

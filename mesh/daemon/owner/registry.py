@@ -62,6 +62,7 @@ from mesh.protocol.job_states import JobState
 from mesh.weights.locate import shown
 from mesh.wire.v1 import peer_pb2
 from topology import ConstraintError, Constraints, Plan, TopologyError
+from topology.placement import needs_marks
 from topology.planner import STRATEGIES
 
 #: Longest name of a model: a path may have 4096 bytes on Linux, but nobody types such a one.
@@ -335,7 +336,7 @@ class Registry:
 
         `model` is the job's name in listings, and `work` its specification.
         """
-        _check_constraints(constraints)
+        self._check_constraints(constraints)
         job = WorkloadJob(
             id=new_id(self._site, self._token_hex),
             model=model,
@@ -659,7 +660,7 @@ class Registry:
             raise RequestError(f"strategy {strategy!r} is unknown: it is one of {', '.join(STRATEGIES)}")
         if not model or len(model) > MAX_MODEL_CHARACTERS or not model.isprintable():
             raise RequestError(f"the name of a model has 1 to {MAX_MODEL_CHARACTERS} printable characters")
-        _check_constraints(constraints)
+        self._check_constraints(constraints)
         job = OwnedJob(
             id=new_id(self._site, self._token_hex),
             model=model,
@@ -670,6 +671,18 @@ class Registry:
         )
         job.rights.grant(others)
         return job
+
+    def _check_constraints(self, constraints: dict[str, Any]) -> None:
+        """Raise RequestError for an unknown constraint or value, and PlanError for `trusted_only` without marks."""
+        try:
+            asked = Constraints.parse(constraints)
+        except ConstraintError as error:
+            raise RequestError(str(error)) from None
+        if needs_marks(asked) and not self._view.has_marks():
+            raise PlanError(
+                "trusted_only: no site is marked as trusted; mark some with `mesh trust SITE` at the cluster's "
+                "authority, or name them with sites=A,B"
+            )
 
     def _new_coordinator(
         self,
@@ -812,14 +825,6 @@ class Registry:
     def _forget(self, job_id: str) -> None:
         """Remove a job from the registry. Its counts stay in the metrics."""
         self.metrics.keep(self._coordinators.pop(job_id))
-
-
-def _check_constraints(constraints: dict[str, Any]) -> None:
-    """Raise RequestError for a constraint that does not exist, or a value that it cannot have."""
-    try:
-        Constraints.parse(constraints)
-    except ConstraintError as error:
-        raise RequestError(str(error)) from None
 
 
 def _with_content(job: OwnedJob, content: str) -> OwnedJob:

@@ -97,7 +97,8 @@ def _prepared(scenario: MeshScenario, fleet: Fleet, progress: Callable[[str], No
     authority = stated[0].name
     unlinked = unlinked_pairs(scenario)
     wait_converged(fleet, authority, CONVERGE_S, unlinked=unlinked)
-    if 0 < len(trusted := [site.name for site in stated if site.trusted]) < len(stated):
+    trusted = [site.name for site in stated if site.trusted]
+    if trusted and any(job.constraints.get("trusted_only") for job in scenario.jobs):
         with Admin(fleet.address(authority), token=fleet.token) as admin:
             admin.set_trusted(trusted)
     for site in stated:

@@ -387,7 +387,7 @@ class World:
         return True
 
     def has_marks(self):
-        return False
+        return True
 
     def alive(self, site):
         return not self.peers[site].dead
