@@ -1,8 +1,8 @@
 """The state that the blocking and the async client share: which peer they call, and which others they know.
 
 The *home* peer is the one that the user named. The *current* peer is the one that calls go to. They are the same until
-a failover. A job's constraints may keep its prompts from some sites, so a prompt goes only to the home peer and to the
-peers that the job's owner has named.
+a failover. A prompt goes only to the home peer, and to the peers that the job's owner names: rule 10 of
+`mesh.client.failover`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from collections.abc import Mapping
 from typing import Any, TypeVar
 
 from mesh.client.failover import PeerCandidates, SubmissionCandidates
-from mesh.client.spec import confines_prompts
 from mesh.common.address import peer_address
 from mesh.rpc.address import resolve
 from mesh.rpc.channel import Connection
@@ -36,8 +35,8 @@ class ClientBase:
         self._connection = self._dial(resolve(address))
         #: The peer that the user named, and so trusts with every prompt.
         self._home = self.address
-        #: For each job that keeps its prompts from some sites, the other peers that may see them.
-        self._prompt_peers: dict[str, tuple[str, ...]] = {}
+        #: By job: when its owner last named the other peers that may get its prompts, and their addresses.
+        self._prompt_peers: dict[str, tuple[float, tuple[str, ...]]] = {}
 
     @property
     def address(self) -> str:
@@ -62,46 +61,22 @@ class ClientBase:
         request.request = request.request or secrets.token_hex(12)
         return request
 
-    def _allowed_peers(self, request: object) -> tuple[str, ...]:
-        """Return the only peers that a request may go to, or nothing if it may go to any."""
-        if isinstance(request, pb.GenerateRequest) and request.job in self._prompt_peers:
-            return (self._home, *self._prompt_peers[request.job])
-        return ()
-
     def _connection_for(self, request: object) -> Connection:
-        """Return the current connection. If `request` must not go to that peer, first switch to the home peer."""
-        connection = self._connection
-        allowed = self._allowed_peers(request)
-        if allowed and connection.address not in allowed:
-            self._former_connections.append(connection)
-            connection = self._dial(self._home)
-            self._connection = connection
+        """Return the current connection, and note in a submission whether that is to another peer than the home."""
         if isinstance(request, pb.JobSpec):
-            request.failed_over = connection.address != self._home
-        return connection
+            request.failed_over = self.address != self._home
+        return self._connection
 
     def _candidates(self, request: object, *, anywhere: bool = True, follows_job: bool = True) -> PeerCandidates:
         """Return the peers that a call with this request may try."""
         address = self._connection_for(request).address
         is_submission = isinstance(request, pb.JobSpec | pb.TrainSpec) and bool(request.request)
         kind = SubmissionCandidates if is_submission else PeerCandidates
-        return kind(
-            address,
-            self._peers,
-            follows_job=follows_job,
-            only=self._allowed_peers(request),
-            has_answered=self._has_answered,
-            repeats=anywhere,
-        )
+        return kind(address, self._peers, follows_job=follows_job, has_answered=self._has_answered, repeats=anywhere)
 
-    def _learn(self, reply: Any, request: object = None) -> None:
-        """Remember the other peers that a reply lists, as candidates for failover, and which may see prompts."""
+    def _learn(self, reply: Any) -> None:
+        """Remember the other peers that a reply lists, as candidates for failover."""
         self._has_answered = True
-        for status in reply.jobs if isinstance(reply, pb.JobsReply) else [reply]:
-            if isinstance(status, pb.JobStatus) and status.HasField("prompt_peers"):
-                self._prompt_peers[status.job] = tuple(status.prompt_peers.addresses)
-            elif isinstance(status, pb.JobStatus) and isinstance(request, pb.JobSpec) and confines_prompts(request):
-                self._prompt_peers[status.job] = ()  # an owner before 0.4.0 names none
         if named := getattr(reply, "peers", ()):
             self._peers = PeerCandidates(self.address, self._peers).learn(self.address, named)
 
@@ -148,6 +123,10 @@ class ClientBase:
             self._peers = PeerCandidates(connection.address, self._peers).learn(connection.address, event.peers)
             return
         candidates.end_failover()
-        if connection is not self._connection:  # the stream has failed over: adopt its connection
+        self._adopt(connection)
+
+    def _adopt(self, connection: Connection) -> None:
+        """Make the connection to which a call has failed over the current one."""
+        if connection is not self._connection:
             self._former_connections.append(self._connection)
             self._connection = connection

@@ -29,6 +29,8 @@ Rules:
    attempt, up to 60 s in all. That needs a peer which has answered before, so a wrong address fails at once.
 9. A call without another candidate returns to its peer, and gives up as soon as that refuses or fails in any other way
    than by silence. It waits longer for pings, as it has nowhere else to go (`mesh.rpc.patience`).
+10. A prompt goes only to the peer that the user named, the job's owner, and the peers that compute for the job. Any
+    other candidate is first asked, without the prompt, which peers those are now, and the attempt goes to one of them.
 
 Example: a stream's candidates are a, b and c, and a, which owns the job, loses its power. The client tries b at once
 (rule 1), which does not know the job yet, and then c, which is busy (rule 3). It pauses for 0.1 s, and tries a, b and
@@ -39,7 +41,8 @@ the caller would have got "the connection to the peer at a broke" after 15 s (ru
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from itertools import count
 from typing import Final
 
 from mesh.errors import (
@@ -81,8 +84,6 @@ class PeerCandidates:
         address: The peer at which the call begins.
         others: The other candidates.
         follows_job: Whether the call follows a job.
-        only: If this names peers, they replace `others` and all that replies name. It keeps a prompt from the sites
-            that must not see it.
         has_answered: Whether any peer has answered this client before.
         repeats: Whether the call may be repeated at all.
     """
@@ -93,18 +94,17 @@ class PeerCandidates:
         others: Iterable[str] = (),
         *,
         follows_job: bool = True,
-        only: tuple[str, ...] = (),
         has_answered: bool = False,
         repeats: bool = True,
     ) -> None:
         self._has_answered = has_answered
         self._repeats = repeats
         self._patience = Patience()
-        self._only = only
         self._follows_job = follows_job
         self._skipped = _SKIPPED_FOR_A_JOB if follows_job else _SKIPPED
-        self._addresses = tuple(dict.fromkeys((address, *(only or others))))
+        self._addresses = tuple(dict.fromkeys((address, *others)))
         self._tries = 0
+        self._referrals = count()
         #: When the failover gives up, and the error that began it. Both are None unless one is under way.
         self._deadline: float | None = None
         self._first_error: MeshError | None = None
@@ -121,8 +121,17 @@ class PeerCandidates:
 
         Earlier candidates stay at the end: a peer that is down now may be back when the current one is lost.
         """
-        self._addresses = tuple(dict.fromkeys((address, *(self._only or others), *self._addresses)))[:MAX_KNOWN]
+        self._addresses = tuple(dict.fromkeys((address, *others, *self._addresses)))[:MAX_KNOWN]
         return self._addresses
+
+    def for_prompt(self, address: str, allowed: Sequence[str]) -> str:
+        """The peer that gets a prompt, if the candidate at `address` has named the `allowed` ones (rule 10).
+
+        They take turns, because the client may not reach them all. Raises ConnectionLost if there is none.
+        """
+        if not allowed:
+            raise ConnectionLost("your peer was lost, and no other that computes for the job takes connections")
+        return address if address in allowed else allowed[next(self._referrals) % len(allowed)]
 
     def note_contact(self) -> None:
         """Note that a peer has shown its certificate, which counts as an answer for rule 8."""

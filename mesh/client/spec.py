@@ -51,16 +51,6 @@ def job_spec(
     )
 
 
-def confines_prompts(spec: pb.JobSpec) -> bool:
-    """Whether the constraints of a submission from `job_spec` keep its prompts from some sites."""
-    if not (given := json.loads(spec.constraints_json or "{}")):
-        return False
-    from topology.constraints import Constraints
-    from topology.placement import is_confined
-
-    return is_confined(Constraints.parse(given))
-
-
 def model_name(model: str | Path) -> str:
     """The model's name for the peer: an absolute path for something on this machine, anything else unchanged.
 

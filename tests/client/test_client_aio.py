@@ -149,6 +149,21 @@ async def test_a_new_request_goes_to_another_peer_where_the_first_one_has_left(p
         other.stop()
 
 
+async def test_a_prompt_passes_over_a_peer_that_neither_owns_the_job_nor_computes_for_it(peer):
+    bystander, owner = FakePeer(), FakePeer()
+    bystander.jobs = owner.jobs = {"job-1": pb.JobStatus(job="job-1", model="a/b")}
+    peer.others, bystander.prompt_peers = [bystander.address], [owner.address]
+    async with await aio.connect(peer.address) as client:
+        job = await client.submit("a/b")
+        peer.stop()
+        await client.status()
+        assert client.address == bystander.address
+        assert (await job.generate("x")).text == "The sea is wide and old."
+    assert (len(bystander.generated), len(owner.generated)) == (0, 1)
+    bystander.stop()
+    owner.stop()
+
+
 async def test_failures_keep_their_class(peer):
     async with await aio.connect(peer.address) as client:
         with pytest.raises(mesh.WorkerError, match="out of memory"):

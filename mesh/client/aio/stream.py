@@ -16,7 +16,7 @@ from mesh.sampling import SamplingParams
 from mesh.wire.v1 import mesh_pb2 as pb
 
 if TYPE_CHECKING:
-    from mesh.client.base import ClientBase
+    from mesh.client.aio.calls import FailoverClient
     from mesh.rpc.channel import Connection
 
 
@@ -32,7 +32,7 @@ class Stream(AsyncIterator[Chunk]):
         idle_timeout_s: The longest wait for a token, in seconds.
     """
 
-    def __init__(self, mesh: ClientBase, request: pb.GenerateRequest, idle_timeout_s: float) -> None:
+    def __init__(self, mesh: FailoverClient, request: pb.GenerateRequest, idle_timeout_s: float) -> None:
         self._mesh = mesh
         self._connection = mesh._connection_for(request)
         self._request = mesh._identified(request)
@@ -135,6 +135,7 @@ class Stream(AsyncIterator[Chunk]):
             self._request.received[:] = self._collected.token_ids  # the next peer resumes after these
         while self._is_open:
             try:
+                connection = await self._mesh._for_prompt(self._request.job, connection, self._candidates)
                 self._replies = await runtime.open_stream(
                     connection, "Generate", self._request, pings=self._candidates.pings
                 )

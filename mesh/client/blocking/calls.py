@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 #: How often a client asks for a job's status if the peer has no slot for another watcher.
 POLL_S: Final = 1.0
+#: For how long a client goes by an owner's list of the peers that may get prompts. The job may move.
+PROMPT_PEERS_S: Final = 1.0
 
 
 class FailoverClient(ClientBase):
@@ -49,11 +51,14 @@ class FailoverClient(ClientBase):
                 connection = self._connection_for(request)
                 if marks.relies_on_marks(request):
                     self._check_marks(connection)
+                if isinstance(request, pb.GenerateRequest):
+                    connection = self._for_prompt(request.job, connection, candidates)
+                    self._adopt(connection)
                 reply = runtime.unary(connection, method, request, what, deadline_s, pings=candidates.pings)
             except MeshError as error:
                 self._fail_over(candidates, error, first_connection)
             else:
-                self._learn(reply, request)
+                self._learn(reply)
                 return reply
 
     def _ask_document(
@@ -93,6 +98,22 @@ class FailoverClient(ClientBase):
         address, pause_s = candidates.next_peer()
         runtime.sleep(pause_s)
         self._switch_to(address)
+
+    def _for_prompt(self, job: str, connection: Connection, candidates: PeerCandidates) -> Connection:
+        """Return `connection` if its peer may get a job's prompts, or else a new one to a peer that may."""
+        if connection.address == self._home:
+            return connection
+        until = runtime.now() + JOB_S
+        while (known := self._prompt_peers.get(job)) is None or runtime.now() > known[0] + PROMPT_PEERS_S:
+            try:
+                addresses = _prompt_peers_by(connection, job, candidates.pings)
+                self._prompt_peers[job] = runtime.now(), addresses
+            except PeerBusy:  # many streams ask at once, and the first answer does for all
+                if runtime.now() > until:
+                    raise
+                runtime.sleep(PROMPT_PEERS_S / 4)
+        address = candidates.for_prompt(connection.address, known[1])
+        return connection if address == connection.address else self._dial_after(connection, address)
 
     def _check_marks(self, connection: Connection) -> None:
         """Raise if the peer is too old to know trust marks, and another member says that the cluster has some."""
@@ -186,6 +207,21 @@ def read_messages(connection: Connection, method: str, request: pb.LogsRequest) 
                 yield document_from(message.json)
     except grpc.RpcError as error:
         raise runtime.explained(connection, connection.error(error, "its messages", ASK_S)) from None
+
+
+def _prompt_peers_by(connection: Connection, job: str, pings: Pings) -> tuple[str, ...]:
+    """Ask a peer which peers may get a job's prompts. If the job's owner is lost, it waits for the successor."""
+    request = pb.JobRef(job=job)
+    runtime.meet(connection)
+    timeout_s = connection.timeout_s(request, JOB_S)
+    try:
+        with closing(runtime.open_stream(connection, "Watch", request, timeout_s, pings=pings)) as replies:
+            status = replies.receive()
+    except grpc.RpcError as error:
+        raise connection.error(error, f"the state of job {job}", JOB_S) from None
+    if status is None:
+        raise watch_ended(job, connection.address)
+    return tuple(status.prompt_peers.addresses)
 
 
 def _status_at(connection: Connection, deadline_s: float) -> dict[str, Any]:

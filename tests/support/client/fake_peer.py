@@ -61,6 +61,8 @@ class FakePeer(mesh_pb2_grpc.MeshServicer):
         self.generated: list[pb.GenerateRequest] = []
         self.forgotten: list[str] = []
         self.others: list[str] = []
+        #: The peers that may get prompts; without any, only this one.
+        self.prompt_peers: list[str] = []
         self.levels: list[str] = []
         self.cancels: list[pb.JobRef] = []
         self.cancelled = threading.Event()
@@ -140,7 +142,9 @@ class FakePeer(mesh_pb2_grpc.MeshServicer):
         if status.model == "busy/watch":
             self._advance(status.job, "ready", loaded=3)
             _abort(context, PeerBusy("as many watchers as it can"))
-        yield status
+        named = pb.JobStatus(prompt_peers=pb.PromptPeers(addresses=self.prompt_peers or [self.address]))
+        named.MergeFrom(status)
+        yield named
         if status.state != "planning":
             if status.model in ("slow/watch", "slow/load"):
                 self._until_dropped(context)
