@@ -20,6 +20,7 @@ from mesh.app.peer import Peer
 from mesh.app.reaching import PeerDialer
 from mesh.app.sleeping import work_of_devices, work_of_peer
 from mesh.config import PeerConfig
+from mesh.daemon.dashboard.failures import read_failures
 from mesh.daemon.host.links import WorkerLinks
 from mesh.daemon.host.loading import Loader, ModelFiles
 from mesh.daemon.host.places import Listener, anywhere, refusal
@@ -278,6 +279,7 @@ class ControlPlane:
             has_identity=s.cluster is not None,
             direct=self.direct,
             restart_wait_s=config.restart_wait_s,
+            failed=partial(read_failures, gossip),
             cache_salt=s.prefixes.salt if s.prefixes else lambda user: b"",
         )
         #: Resolves the names of models; None in a simulation, which has no files.

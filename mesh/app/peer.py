@@ -599,6 +599,7 @@ def _published(job: OwnedJob, used_s: float | None = None) -> PublishedJob:
         workload=job.workload,
         listed=job.listed,
         confined=job.confines_prompts,
+        protected=job.is_protected,
         waiting=job.waiting[:MAX_WAITING_CHARACTERS] if job.lacking or (title.dormant and job.wakes is None) else "",
         waking="" if job.wakes is None else job.waiting[:MAX_WAITING_CHARACTERS],
         wakes=job.wakes or (),

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from mesh.client.job_names import Lookup, one_of
-from mesh.errors import JobCancelled, MeshError
+from mesh.errors import JobCancelled, MeshError, ModelError, NotAllowed
 from mesh.protocol.job_states import ENDED, JobState
 
 if TYPE_CHECKING:
@@ -55,6 +55,39 @@ def job_with_adapter(mesh: Mesh, lookup: Lookup) -> tuple[Job, SamplingOptions] 
             (job := Job(mesh, status)).tokenize("?")
             return job, {"lora": lookup.name}
     return None
+
+
+def protected_job(mesh: Mesh, lookup: Lookup, *, wants_own: bool = False) -> Job | None:
+    """The protected job that has to answer for a name; None if a command may load the model without protection.
+
+    Raises ModelError if that job has failed, or if it is this user's and the command `wants_own` settings.
+    """
+    from mesh.client.blocking import Job
+
+    if lookup.protected and not (wants_own or lookup.tie) and may_use(job := Job(mesh, lookup.protected)):
+        return job
+    if lookup.protection:
+        raise ModelError(lookup.tie or lookup.protection)
+    return None
+
+
+def protects(constraints: Mapping[str, Any]) -> bool:
+    """Whether a command's constraints keep anything from any site. Its user has then said where the model may go."""
+    if not constraints:
+        return False  # without importing the planner's package
+    from topology.constraints import Constraints
+    from topology.placement import is_protective
+
+    return is_protective(Constraints.parse(constraints))
+
+
+def may_use(job: Job) -> bool:
+    """Whether a job's owner, who alone knows all its grants, has no objection to this user."""
+    try:
+        job.tokenize("?")
+    except MeshError as error:
+        return not isinstance(error, NotAllowed)
+    return True
 
 
 def look_up(mesh: Mesh, name: str) -> Lookup:

@@ -36,6 +36,10 @@ class Lookup(NamedTuple):
     name: str
     #: The refusal, if equally preferred jobs serve different models.
     tie: str
+    #: The first job of `serving` if it is protected, so that a second job of the model would lack its constraints.
+    protected: JobStatus | None = None
+    #: The refusal of such a second job, if the protected one is this user's or has failed.
+    protection: str = ""
 
     @property
     def called(self) -> list[JobStatus]:
@@ -88,7 +92,9 @@ def read_lookup(name: str, reply: pb.JobsReply, models: Mapping[str, Any]) -> Lo
     adapted = [job for job in routed if adapter_called(located[job.id], route.name)]
     listed = [jobs[job.job] for job in index.listed(ref, list(located.values()), resolving=not routed)]
     serving = [job for job in routed if job not in adapted]
-    return Lookup(serving=serving, listed=listed, adapted=adapted, name=route.name, tie=route.tie)
+    protected = next((job for job in serving if job.id == route.protected_job), None)
+    protection = "" if adapted and not serving else route.protection
+    return Lookup(serving, listed, adapted, route.name, route.tie, protected, protection)
 
 
 def one_of(name: str, called: Sequence[JobStatus]) -> JobStatus:

@@ -60,6 +60,9 @@ class JobLocation(NamedTuple):
     is_shared: bool = False
     #: The number of its model's parameters, in billions; 0 if unknown.
     billions: float = 0.0
+    #: See `OwnedJob.is_protected` and `OwnedJob.is_unloaded`.
+    is_protected: bool = False
+    is_unloaded: bool = False
 
 
 class ModelFile(NamedTuple):

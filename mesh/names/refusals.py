@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from mesh.errors import JobNotFound, ModelError
+from mesh.errors import JobFailed, JobNotFound, ModelError
 from mesh.names.catalog import catalog, family_of
 from mesh.names.forms import EXAMPLE, LATEST, last_part, words
 from mesh.protocol.options import nearest
@@ -18,6 +18,26 @@ MAX_LISTED: Final = 12
 
 class UnknownModel(ModelError):
     """No known model has that name."""
+
+
+class ProtectedJobFailed(JobFailed):
+    """A name's protected job has failed, and any other job would lack its protection."""
+
+
+def protected(name: str, job: str) -> str:
+    """The message for a command that would load a model again, without the protection of the user's `job`."""
+    return (
+        f"{name:.100} is job {job}, which is kept from some sites or users, and a second job would not be: "
+        f"repeat its constraints, or end it with `mesh stop {job}`"
+    )
+
+
+def failed_protected(name: str, job: str, error: object) -> ProtectedJobFailed:
+    """The error for a request whose protected `job` has failed."""
+    return ProtectedJobFailed(
+        f"{name:.100} is kept from some sites or users by job {job}: at its owner, submit it again with its "
+        f"constraints, or end it with `mesh stop {job}`; it has failed: {error}"
+    )
 
 
 def tie(name: str, candidates: Sequence[str]) -> str:

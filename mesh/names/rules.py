@@ -13,6 +13,7 @@ Terms:
 - A site *lists* each model on its disk under one name. A model is *startable* if the caller's request may load it.
 - A job is *foreign* if it was submitted at another site, whichever peer owns it now.
 - A job's *companions* are its further files: an adapter, its base, a projector, a draft model or a draft head.
+- A job is *protected* if its constraints or its named users keep something from somebody.
 
 Rules from a name to a model (`ModelIndex.model`):
 
@@ -43,9 +44,11 @@ Rules from a name to its jobs (`ModelIndex.route`):
    has. If the new content has no job, a request starts one, with two exceptions in which the former job answers:
    somebody has submitted it, so that a new job would lack its constraints, or the caller may load nothing. The same
    holds when a companion is replaced.
-8. Among several jobs, a request prefers those that its user may use, then those that the user has submitted, and then
-   those that this peer owns. But it does not wait for this peer's job if an equal one elsewhere is ready (`choose`).
-9. A name without a job loads a model only if that model is startable, so a typo downloads nothing.
+8. Among several jobs, a request prefers those that its user may use, then those that the user has submitted, then
+   protected ones, and then those that this peer owns. But it does not wait for this peer's job if an equal one
+   elsewhere is ready (`choose`).
+9. A name without a job loads a model only if that model is startable, so a typo downloads nothing. No name loads the
+   content of a protected job that the user may use: that job answers, and if it has failed, the request is refused.
 
 Rules for both:
 
@@ -121,7 +124,7 @@ class _Fit(IntEnum):
     """How well a job suits the name of a file at this site. Only the jobs that suit it best answer."""
 
     NONE = 0
-    #: It serves the file under another name, and nobody holds it.
+    #: It serves the file under another name, and nobody holds it, or it is another user's and protected.
     TWIN = 1
     #: It serves the file's former content, and somebody holds it: a new job would lack its constraints.
     FORMER = 2
@@ -279,6 +282,32 @@ class ModelIndex:
 
         Raises JobNotFound, the error of the name's job if that has failed, and RequestError if a name is needed.
         """
+        route = self._route(ref)
+        if any(job.job == ref.typed for job in route.jobs):
+            return route
+        protected = [job for job in self.jobs if job.is_protected and job.usable]
+        contents = self._contents(route) if protected else set()
+        twins = [job for job in protected if job.fingerprint.sampled in contents]
+        if live(twins) and not route.jobs:
+            return Route(route.name, live(twins))
+        if any(job.usable and (job.is_protected or (job.mine and not job.gives_way)) for job in route.jobs):
+            return route
+        for job in reversed(protected):
+            is_meant = job in twins or (is_called(job, route.name) and self._may_take(job, route.name))
+            if job.state == JobState.FAILED and is_meant and (job.mine or not route.jobs):
+                raise refusals.failed_protected(ref.typed or route.name, job.job, job.error)
+        return route
+
+    def _contents(self, route: Route) -> set[str]:
+        """The `Fingerprint.sampled` of what a route's jobs serve, or of what it would load."""
+        if route.jobs:
+            return {job.fingerprint.sampled for job in route.jobs} - {""}
+        ref = parse(route.name)
+        ref = self._target(ref) if self._is_alias(ref) else ref
+        local = self._local_content(ref)
+        return {local.fingerprint.sampled} if local else set(self.announced(ref.name)) - {""}
+
+    def _route(self, ref: ModelRef) -> Route:
         if not ref.typed and (jobs := live(self.jobs)):
             if len({job.names[-1] for job in jobs}) > 1:
                 raise RequestError(f"model: name one of {', '.join(served_names(jobs))}", field="model")
@@ -294,6 +323,10 @@ class ModelIndex:
             jobs = [job for job in self._jobs_called(name) if not (job.path or job.fingerprint.sampled)]
             if jobs:
                 return Route(name, jobs)
+            local = self._local_content(ref)
+            for job in self.jobs:
+                if local and job.state == JobState.FAILED and job.usable and _is_protected_twin(job, local):
+                    raise refusals.failed_protected(ref.typed, job.job, job.error)
             raise self._failure(ref.name) or refusals.file_not_served(ref.typed)
         is_aliased_file = self._is_alias(ref) and target.form is Form.PATH and self._local_content(target)
         if is_aliased_file and name in self.startable and not any(adapter_called(job, name) for job in live(self.jobs)):
@@ -456,10 +489,13 @@ class ModelIndex:
             return _Fit.PRESENT
         if has_same_content and is_exact and (job.own or is_called(job, local.listed or job_name(local.path))):
             return _Fit.PRESENT
+        is_guard = job.usable and _is_protected_twin(job, local)
+        if is_guard and job.mine:
+            return _Fit.PRESENT
         if is_named and job.fingerprint.local and not job.gives_way:  # not a job that came with another site's file
             return _Fit.FORMER
         is_twin = has_same_content and job.own and job.gives_way and job.usable and not job.adapters
-        return _Fit.TWIN if is_twin else _Fit.NONE
+        return _Fit.TWIN if is_twin or is_guard else _Fit.NONE
 
     def _local_path(self, ref: ModelRef) -> LocalModel | None:
         """The file or folder at this site that a name spells, without its fingerprint."""
@@ -496,6 +532,8 @@ class ModelIndex:
         """A copy of the error of the latest failed job with this name, if the user may see it."""
         for job in reversed(self.jobs):
             if job.error is not None and job.usable and (not name or is_called(job, name)):
+                if job.is_protected and name != job.job:
+                    return refusals.failed_protected(name or job.names[-1], job.job, job.error)
                 return type(job.error)(str(job.error))
         return None
 
@@ -527,7 +565,12 @@ def preferred(route: Route) -> list[JobLocation]:
 
 def _preference(job: JobLocation, name: str) -> tuple[bool, ...]:
     """The sort key of rule 8: the greatest is preferred."""
-    return job.usable, _has_same_suffix(job, name), job.mine, not job.is_outdated, job.own
+    return job.usable, _has_same_suffix(job, name), job.mine, job.is_protected, not job.is_outdated, job.own
+
+
+def _is_protected_twin(job: JobLocation, local: LocalModel) -> bool:
+    """Whether a job is protected and serves a file's content. The samples decide, so that a copy counts too."""
+    return job.is_protected and job.fingerprint.sampled == local.fingerprint.sampled
 
 
 def _differ(one: JobLocation, other: JobLocation) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from mesh.errors import JobFailed, ModelError, PlanError, QuotaExceeded, WorkerError
-from mesh.protocol.job_states import ASLEEP, MOVING, JobState
+from mesh.protocol.job_states import ASLEEP, MOVING, RELOAD, JobState
 from mesh.protocol.site_states import BY_TERMS, SiteState
 from topology.units import format_bytes, format_duration
 
@@ -31,6 +31,8 @@ def happening(
     sites: Mapping[str, Mapping[str, Any]] | None = None,
 ) -> str:
     """Describe what the job is doing or waiting for. `progress` formats the report of a training job."""
+    if status.waiting_for == RELOAD:
+        return f"it is unloaded, and a request loads it with the same constraints; `mesh stop {status.id}` ends it"
     if status.condition == ASLEEP:
         if refusal := _refusal(status, sites or {}):
             return f"its requests are refused: {refusal[0]}"
@@ -66,7 +68,7 @@ def happening(
     if status.workload:
         return progress(status.report)
     if status.keep_alive_s:
-        return f"it serves requests, and ends after {status.keep_alive_s / 60:g} min without any: nobody else holds it"
+        return f"it serves requests, and is unloaded after {status.keep_alive_s / 60:g} min without any"
     return "it serves requests"
 
 

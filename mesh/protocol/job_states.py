@@ -68,8 +68,10 @@ TRANSITIONS: Final[Mapping[JobState, frozenset[JobState]]] = {
 #: `loading` if nothing was lost. A job is waiting while it lacks memory or sites, and moving to a better plan.
 WAITING: Final = "waiting"
 MOVING: Final = "moving"
-#: A job is asleep while its sites are, and nobody asks it. Clients are told the state `ready` with it.
+#: A job is asleep while its sites are, or it is unloaded, and nobody asks it. Clients are told the state `ready`.
 ASLEEP: Final = "asleep"
+#: What a protected job waits for while it is unloaded.
+RELOAD: Final = "a request, which loads it again"
 
 #: The `workload` of a job that trains.
 TRAINING: Final = "training"

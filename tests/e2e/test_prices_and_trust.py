@@ -91,7 +91,20 @@ def test_load_adds_a_replica_within_the_price_limit_and_not_at_its_dear_callers(
         job.cancel()
 
 
+def test_a_job_that_is_kept_from_sites_answers_for_its_path_also_after_it_was_unloaded(fleet, tiny_gguf, capsys):
+    with mesh.connect(fleet.address("kim")) as peer:
+        job = peer.submit("flint", "auto", {"sites": ["kim"]}).wait(WAIT_S)
+        url, body = f"http://{fleet.http_address('kim')}/api/generate", {"model": "flint", "keep_alive": 0}
+        assert httpx.post(url, json=body, timeout=WAIT_S, trust_env=False).json()["done_reason"] == "unload"
+        assert job.refresh().condition == "asleep"
+        assert main(["run", str(tiny_gguf), "hi", "--max-tokens", "2", "--peer", fleet.address("kim")]) == 0
+        assert f"is job {job.id}" in capsys.readouterr().err and job.refresh().plan.sites == ("kim",)
+        job.cancel()
+
+
 def test_a_job_follows_the_trust_marks_also_after_a_restart(fleet, tiny_gguf, capsys):
+    assert main(["plan", str(tiny_gguf), "-c", "trusted_only=true", "--peer", fleet.address("kim")]) != 0
+    assert "no site is marked" in capsys.readouterr().err
     assert main(["trust", "nobody", "--peer", fleet.address("kim")]) == 15
     assert main(["trust", "sam", "--peer", fleet.address("kim")]) == 0
     with mesh.connect(fleet.address("kim")) as peer:

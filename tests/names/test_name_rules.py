@@ -8,7 +8,7 @@ from hypothesis import seed, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
-from mesh.errors import JobNotFound
+from mesh.errors import JobFailed, JobNotFound
 from mesh.names.entries import JobLocation, KnownModel, RemoteModel
 from mesh.names.fingerprint import UNKNOWN, Fingerprint, fingerprint
 from mesh.names.folders import FoundModel
@@ -143,6 +143,41 @@ def test_a_copy_counts_until_a_trusted_site_has_other_content_under_its_name():
     copy, own = RemoteModel("fra", "m", b"old", is_copy=True), RemoteModel("ams", "m", b"new", fingerprint="f")
     assert originals([copy, own], lambda site: True) == [own]
     assert originals([copy, own], lambda site: site == "fra") == [copy, own]
+
+
+def with_protected(*others, **fields):
+    """An index with a protected job of notes.gguf. A copy of that file is here, and a twin at another site."""
+    job = JobLocation("1", ("notes.gguf",), "notes.gguf", "ready", True, True, True, is_protected=True)
+    return ModelIndex(
+        held=[KnownModel(name, f"{name}.gguf") for name in ("notes", "copy")],
+        trusted=[KnownModel("twin", "twin.gguf")],
+        files={name: FoundModel(f"/store/{name}.gguf", 1) for name in ("notes", "copy")},
+        fingerprints={f"/store/{name}.gguf": Fingerprint(name, "same") for name in ("notes", "copy", "unlisted")},
+        announced=lambda name: {"same"} if name.startswith("twin") else set(),
+        jobs=[*others, job._replace(fingerprint=Fingerprint("notes", "same"), **fields)],
+        startable=["notes.gguf", "copy.gguf", "twin.gguf"],
+    )
+
+
+@pytest.mark.parametrize("mine", [True, False])
+@pytest.mark.parametrize("name", ["notes", "copy", "twin", "/store/notes.gguf", "/store/unlisted.gguf"])
+def test_every_name_of_a_protected_jobs_content_leads_to_it_or_to_its_failure(name, mine):
+    assert [job.job for job in with_protected(mine=mine).route(parse(name)).jobs] == ["1"]
+    with pytest.raises(JobFailed, match=r"`mesh stop 1`; it has failed: no room"):
+        with_protected(mine=mine, state="failed", error=JobFailed("no room")).route(parse(name))
+
+
+@pytest.mark.parametrize("name", ["notes", "copy"])
+def test_a_users_protected_job_precedes_one_without_protection(name):
+    other = JobLocation("2", (f"{name}.gguf",), f"{name}.gguf", "ready", True, True, True, gives_way=True)
+    other = other._replace(fingerprint=Fingerprint(name, "same"))
+    assert choose(with_protected(other, state="recovering").route(parse(name))).job == "1"
+    with pytest.raises(JobFailed):
+        with_protected(other, state="failed", error=JobFailed("no room")).route(parse(name))
+
+
+def test_a_protected_job_keeps_nobody_who_may_not_use_it_from_their_own_file():
+    assert with_protected(mine=False, usable=False).route(parse("copy")) == ("copy.gguf", ())
 
 
 def test_an_alias_precedes_a_job_of_a_like_name_and_keeps_its_path():

@@ -1,14 +1,17 @@
 """The owner of a job is lost, or only seems to be: its requests go on, and in the end the job has one owner."""
 
 import math
+import secrets
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import replace
 from functools import partial
+from itertools import count
 
 import pytest
 import trio
 
 from mesh.daemon.jobs.appointments import Appointments
+from mesh.daemon.jobs.ids import new_id
 from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.planning import drafting
@@ -16,6 +19,7 @@ from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.requests.quarantine import PROOF_TOKENS
 from mesh.daemon.owner.requests.streams import JobMoved
 from mesh.daemon.owner.succession.claims import owned
+from mesh.daemon.owner.succession.order import first
 from mesh.daemon.owner.succession.record import RecordedJob, pack_job
 from mesh.daemon.owner.succession.replication import JobReplicator
 from mesh.daemon.owner.succession.successor import EARLIER_S, SETTLED_S, SILENT_S, WARM_S, Successor
@@ -49,10 +53,16 @@ class Side:
         return self._world.alive(site) and frozenset((self.site, site)) not in self._world.cut
 
 
+def drawn_for(heir, size):
+    """The random part of an id with which a job of a has `heir` as its first successor."""
+    drawn = (secrets.token_hex(size) for _ in count())
+    return next(text for text in drawn if first(new_id("a", lambda size, text=text: text), "bc")[0] == heir)
+
+
 class Sites(World):
     """Three sites with all that owners and successors have. What they publish arrives where they are not cut off."""
 
-    def __init__(self, nursery, tokenizer):
+    def __init__(self, nursery, tokenizer, heir):
         super().__init__("abc", nursery, tokenizer, MEMORY)
         self.cut: set[frozenset] = set()
         #: Sites that answer nobody, and that gossip still holds for alive.
@@ -66,8 +76,9 @@ class Sites(World):
         for site in self.peers:
             side, helpers = Side(self, site), helpers_here(PLANNER_S)
             registry = self.registries[site] = Registry(
-                site, side, self.inspector, nursery, self.told, helpers=helpers, serves=None
-            )
+                site, side, self.inspector, nursery, self.told, helpers=helpers, serves=None,
+                token_hex=partial(drawn_for, heir),
+            )  # fmt: skip
             self.owners[site] = JobReplicator(registry, side, Appointments(site), self.told)
             self.successors[site] = Successor(
                 site, registry, side, helpers,
@@ -152,10 +163,11 @@ class Sites(World):
 
 
 @asynccontextmanager
-async def three_sites(tmp_path, **constraints):
+async def three_sites(tmp_path, heir="c", **constraints):
+    """A job of a that runs at b, and that `heir` takes over first."""
     with trio.fail_after(300):  # in virtual time
         async with trio.open_nursery() as nursery:
-            world = Sites(nursery, write_tokenizer(tmp_path))
+            world = Sites(nursery, write_tokenizer(tmp_path), heir)
             job = world.registries["a"].submit(ADA, "toy", "auto", {"sites": ["b", "c"], **constraints})
             await job.wait_ready()
             world.owners["a"].appoint()
@@ -197,7 +209,7 @@ async def test_a_successor_that_lacks_the_named_draft_model_goes_on_without_it(t
 
 
 async def test_a_successor_goes_on_with_job_and_requests_of_a_lost_owner(tmp_path, autojump_clock):
-    async with three_sites(tmp_path) as (world, job):
+    async with three_sites(tmp_path, "b") as (world, job):
         heir, other = job.successors.sites
         had = await read(world.registries["a"], request(job), 20)
         world.lose("a")
@@ -407,7 +419,7 @@ async def test_an_owner_that_leaves_hands_its_job_over_with_the_workers(tmp_path
         with trio.fail_after(1):
             while job.id not in world.registries[heir]:
                 await trio.sleep(0.01)
-        assert all(peer.released == [] for peer in world.peers.values())
+        assert all(kept == ("cpu0",) for peer in world.peers.values() for _, kept in peer.released)
         assert had + await read(world.registries[heir], request(job, received=had)) == expected(TOKENS)
 
 
@@ -538,7 +550,7 @@ async def test_successors_are_told_how_often_a_request_broke_a_replica(tmp_path,
 
 
 async def test_a_request_of_the_record_breaks_the_ring_once_at_most_unless_its_client_is_back(tmp_path, autojump_clock):
-    async with three_sites(tmp_path, stages=2) as (world, job):
+    async with three_sites(tmp_path, "b") as (world, job):
         heir, message = world.registries[job.successors.sites[0]], request(job)
         had = await read(world.registries["a"], message, 20)
         world.poison[1, 2, 3] = 22

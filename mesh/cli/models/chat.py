@@ -32,9 +32,12 @@ if TYPE_CHECKING:
     from mesh.client.blocking import Job, Mesh, Stream
     from mesh.client.job_names import Lookup
     from mesh.protocol.options import Prompt
+    from mesh.protocol.values import JobStatus
 
 #: The timeout of one watch call on a served job; the watch is then restarted.
 WATCH_S = 3600.0
+#: The keep-alive of a protected job that is to be unloaded at once. With none at all it would end.
+UNLOAD_S = 0.001
 
 Message = Annotated[
     str | None, typer.Argument(metavar="MESSAGE", help="Answer this and end; - is stdin [default: a conversation].")
@@ -99,7 +102,7 @@ def run(
 
     question, address = _single_message(message), ensure_peer(peer)  # before the imports: see `ensure_peer`
     from mesh.cli.constraints import parse
-    from mesh.cli.named import job_with_adapter
+    from mesh.cli.named import job_with_adapter, protected_job, protects
     from mesh.client.blocking import Mesh
     from mesh.client.spec import model_name
 
@@ -112,19 +115,25 @@ def run(
         lookup = mesh.lookup(model_name(model))
         if lookup.tie and not constraints:
             raise ModelError(lookup.tie)
-        if not constraints and (
-            named := _named(mesh, model, lookup) or (_serving(mesh, model, lookup) if reuses else None)
-        ):
+        named = None if constraints else _named(mesh, model, lookup)
+        growing = _growing(mesh, lookup, constraints) if reuses else None
+        is_protected = protects(constraints)
+        if not (named or is_protected):
+            wants_held = keep and lookup.protected is not None and _is_on_demand(mesh, lookup.protected)
+            only_grows = growing is not None and lookup.protected is not None and growing.id == lookup.protected.id
+            wants_own = strategy != "auto" or wants_held or (bool(constraints) and not only_grows)
+            named = protected_job(mesh, lookup, wants_own=wants_own)
+        if growing:
+            options["num_ctx"] = constraints.pop("context")
+        elif reuses and not (named or constraints):
+            named = _serving(mesh, model, lookup)
+        # An on-demand job of this peer is left to a submission, which holds it during the chat.
+        if growing and not (growing.last.keep_alive_s and growing.last.owner == mesh.status()["site"]):
+            named = named or growing
+        if named:
             note(f"{model} is job {named.id} of {named.last.owner}")
             _talk(named, question, system, options)
             return
-        if reuses and (growing := _growing(mesh, lookup, constraints)):
-            options["num_ctx"] = constraints.pop("context")
-            # An on-demand job of this peer is left to a submission, which holds it during the chat.
-            if not growing.last.keep_alive_s or growing.last.owner != mesh.status()["site"]:
-                note(f"{model} is job {growing.id} of {growing.last.owner}")
-                _talk(growing, question, system, options)
-                return
         if reuses and not constraints and (adapted := job_with_adapter(mesh, lookup)):
             job, choice = adapted
             note(f"{model} is an adapter of job {job.id} of {job.last.owner}")
@@ -163,7 +172,7 @@ def run(
         hold = ChatHold(
             loaded(job),
             acquire=lambda: loaded(mesh.submit(model, strategy, constraints, foreground=True)),
-            release=lambda job: drop(job, keep_alive),
+            release=lambda job: drop(job, keep_alive or (UNLOAD_S if is_protected else 0.0)),
         )
         try:
             _talk(job, question, system, options, hold if keep_alive else None)
@@ -272,6 +281,13 @@ def _named(mesh: Mesh, model: str, lookup: Lookup) -> Job | None:
 
     jobs = (job for job in lookup.called if job.state not in ENDED)
     return next((Job(mesh, job) for job in jobs if is_among(model_name(model), (job.id, *job.names))), None)
+
+
+def _is_on_demand(mesh: Mesh, job: JobStatus) -> bool:
+    """Whether no submission holds a job, which only its owner tells."""
+    from mesh.client.blocking import Job
+
+    return bool(Job(mesh, job).refresh().keep_alive_s)
 
 
 def _serving(mesh: Mesh, model: str, lookup: Lookup) -> Job | None:

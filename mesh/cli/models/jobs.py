@@ -142,7 +142,9 @@ def generate(
     Example: mesh generate smollm2:135m "The sea is" --max-tokens 16
     """
     from mesh.cli.constraints import parse
+    from mesh.cli.named import protected_job, protects
     from mesh.client.blocking import Mesh
+    from mesh.client.spec import model_name
     from mesh.protocol.options import generate_request
 
     if (model is None) == (prompt is None):
@@ -170,9 +172,16 @@ def generate(
             finally:
                 hold.release()
             return
+        constraints = parse(constraint or [])
+        wants_own = keep or strategy != "auto" or bool(constraints)
+        if not protects(constraints) and (
+            protected := protected_job(mesh, mesh.lookup(model_name(model)), wants_own=wants_own)
+        ):
+            _generate(protected, chat_or_text, options, json=json)
+            return
         INTERRUPT.handle_termination()
         with submitting(model, kept=keep):
-            own = mesh.submit(model, strategy, parse(constraint or []), foreground=not keep)
+            own = mesh.submit(model, strategy, constraints, foreground=not keep)
         if keep:
             load_or_leave(own, timeout_s)
         else:

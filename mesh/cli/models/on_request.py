@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 from mesh.cli.interrupt import INTERRUPT
 from mesh.cli.models.chat_hold import ChatHold
 from mesh.cli.progress import drop, load_or_drop, submitting
-from mesh.errors import MeshError, NotAllowed
 
 if TYPE_CHECKING:
     from mesh.client.blocking import Job, Mesh
@@ -22,7 +21,7 @@ def hold_named(mesh: Mesh, name: str, timeout_s: float | None = None) -> tuple[C
     The options choose an adapter of that name. Raises as `served_job` if the peer does not load such a model on
     request, and any error of the submission.
     """
-    from mesh.cli.named import job_with_adapter, look_up, served_job
+    from mesh.cli.named import job_with_adapter, look_up, may_use, protected_job, served_job
     from mesh.client.blocking import Job
     from mesh.client.job_names import one_of
     from mesh.names.rules import is_model_name, job_name
@@ -30,12 +29,14 @@ def hold_named(mesh: Mesh, name: str, timeout_s: float | None = None) -> tuple[C
     submitted: dict[str, float] = {}
 
     def acquire(lookup: Lookup) -> Job:
+        if protected := protected_job(mesh, lookup):
+            return protected
         called = lookup.called
         known: Mapping[str, Any] = mesh.models() if name and all(job.id != name for job in called) else {}
         is_startable = any(is_model_name(job_name(lookup.name), each) for each in known.get("on_request", ()))
         if not known or not (is_startable if lookup.serving or lookup.adapted else lookup.name):
             return served_job(mesh, name, called)
-        if usable := [job for job in lookup.serving if _may_use(Job(mesh, job))]:
+        if usable := [job for job in lookup.serving if may_use(Job(mesh, job))]:
             return Job(mesh, one_of(name, usable))
         INTERRUPT.handle_termination()
         with submitting(name, kept=False):
@@ -56,11 +57,3 @@ def hold_named(mesh: Mesh, name: str, timeout_s: float | None = None) -> tuple[C
     first = acquire(lookup)
     name = name or first.id  # it may not stay the only job
     return ChatHold(first, acquire=lambda: acquire(look_up(mesh, name)), release=release), choice
-
-
-def _may_use(job: Job) -> bool:
-    try:
-        job.tokenize("?")
-    except MeshError as error:
-        return not isinstance(error, NotAllowed)
-    return True

@@ -1,6 +1,8 @@
-"""The gossip entry "failures", in which a site says why its last jobs failed. It is only ever shown to people.
+"""The gossip entry "failures", in which a site says why its last jobs failed.
 
     {job: {"model", "names", "user", "error"}}
+
+A protected job also has "protected", "fingerprint" and "for", so that no other site loads its model for a request.
 
 A failed job is absent from the entry "jobs", because peers take every job there for a live one.
 """
@@ -29,19 +31,26 @@ _FOLDERS: Final = re.compile(r"(?<![\w:/.])/(?:[^\s/]+/)+")
 
 
 def publish_failures(gossip: Gossip, site: str, jobs: Iterable[OwnedJob]) -> None:
-    """Publish the last failed ones of this `site`'s `jobs`, which are given oldest first."""
+    """Publish the last failed ones of this `site`'s `jobs`, which are given oldest first, protected ones above all."""
+    failed = sorted((job for job in jobs if job.state == JobState.FAILED), key=lambda job: job.is_protected)
     entry = {
         job.id: {
             "model": job.model_name[-MODEL_CHARACTERS:],
             "names": job.names[:1],
             "user": job.rights.submitter,
             "error": _reason(job, site),
+            **(_protection(job) if job.is_protected else {}),
         }
-        for job in [job for job in jobs if job.state == JobState.FAILED][-MAX_FAILURES:]
+        for job in failed[-MAX_FAILURES:]
     }
     if entry or gossip.entry(site, FAILURES):
         with suppress(ValueError):  # the site's other entries leave no space for it
             gossip.publish(FAILURES, entry)
+
+
+def _protection(job: OwnedJob) -> dict[str, object]:
+    granted = job.rights.published if job.rights.granted else None
+    return {"protected": True, "fingerprint": job.fingerprint.sampled, "for": granted}
 
 
 def _reason(job: OwnedJob, site: str) -> str:

@@ -115,7 +115,7 @@ class Ollama(ApiHandlers):
             call.writer.stream(reply.framing._replace(idle=lambda _: " "))
         if body.get("unloads"):
             if not isinstance(job := await self._look_up(_named(body["model"]), call.caller), str):
-                await self._library.stop(job.job, call.caller, call.credential)
+                await self._library.unload(job.job, call.caller, call.credential)
             return done(body["model"], "unload")
         routed = await self._with_job(f"ollama-{kind}", call, body)
         if not routed.requests:
@@ -143,12 +143,12 @@ class Ollama(ApiHandlers):
     async def _load_context(self, routed: RoutedRequest, call: AuthenticatedRequest) -> None:
         """Grow a job to the `num_ctx` of a body that only loads its model, or else to that of the Modelfile.
 
-        A request for one token does that, so rights and quotas count as for any other.
+        A request for one token does that, and loads an unloaded job again. So rights and quotas count as for any other.
         """
         with suppress(MeshError):  # `num_ctx` is only a wish, and the model is loaded without it
             modelfile = await self._modelfile(routed.model, call.caller, routed.job.job) or Modelfile()
             context = routed.body.get("context") or context_of(modelfile.parameters.get("num_ctx"))
-            if context > routed.job.context and not routed.job.lacking:
+            if routed.job.is_unloaded or (context > routed.job.context and not routed.job.lacking):
                 request = generate_request(routed.job.job, [0], {"max_tokens": 1, "num_ctx": context})
                 await self._generate(routed._replace(requests=[request]), call, _ignore)
 
@@ -206,7 +206,7 @@ class Ollama(ApiHandlers):
         jobs, stored = await self._models(call.caller), await self._library.stored()
         found: dict[str, dict[str, Any]] = {}
         for name, job in sorted(jobs.items(), key=lambda each: each[1] is None or each[0] != each[1].names[-1]):
-            if job is not None and job.job not in found:
+            if job is not None and not job.is_unloaded and job.job not in found:
                 loaded = await self._library.loaded(job, call.caller, call.credential)
                 figures = {
                     "size": loaded.memory_bytes,

@@ -69,6 +69,8 @@ class PublishedJob(Struct, rename={"granted": "for"}):
     error: str = ""
     #: See `topology.placement.is_confined`.
     confined: bool = False
+    #: See `OwnedJob.is_protected`.
+    protected: bool = False
     #: See `JobStatus.condition`. Empty if it is the `state`.
     condition: str = ""
     #: Whether a replacement fetches its weights, while the former workers stay for a lost site's return.

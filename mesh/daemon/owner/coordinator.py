@@ -13,6 +13,7 @@ has what a served model shares with a training: cancelling, failing, and releasi
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Protocol
@@ -46,6 +47,8 @@ from mesh.daemon.owner.workload import Workload
 from mesh.errors import MeshError
 from mesh.wire.v1 import mesh_pb2
 from topology import Plan
+
+logger = logging.getLogger(__name__)
 
 #: Prepares a job that was restored from disk, before its first ring runs: see `mesh.daemon.owner.restart.revival`.
 Revive = Callable[[OwnedJob, RingRunner], Awaitable[None]]
@@ -195,20 +198,43 @@ class Coordinator(Workload):
     def drain(self) -> bool:
         """Hold new requests back for a moment, and return whether the job is idle and so may try to reload.
 
-        An idle job that nobody holds ends instead. The waiting requests then start a new job from the present files.
+        An idle job that nobody holds ends instead, unless it is protected. The waiting requests then start a new job
+        from the present files.
         """
         self.requests.hold_back()
         if self.requests.is_busy:
             return False
-        if not self.job.held:
-            self.unload()
-        return self.job.held
+        if self.job.held or self.job.is_protected:
+            return True
+        self.unload()
+        return False
 
     # ---------------------------------------------------------------- for the peer (`Workload`)
 
     async def evict(self, reason: str) -> None:
-        """Free the job's memory. A job that has served and `is_desired` then waits for capacity; any other job ends."""
-        await (self.rings.evict(reason) if self.job.outlasts_errors else super().evict(reason))
+        """Free the job's memory. A job that has served and `is_desired` then waits for capacity.
+
+        So does a protected job that nobody holds, if it has requests, and otherwise it is unloaded. Any other job ends.
+        """
+        job = self.job
+        stays = job.is_protected and not (job.held or job.ended)
+        if stays and not self.requests.is_busy:
+            self.unload()
+            await self.rings.wait_unloaded()
+        else:
+            await (self.rings.evict(reason) if stays or job.outlasts_errors else super().evict(reason))
+
+    def unload(self) -> None:
+        """End the job. A protected one only ends its workers, and loads again for its next request."""
+        job = self.job
+        if job.ended or not job.is_protected:
+            super().unload()
+        elif not job.is_unloaded:
+            logger.info("job %s is unloaded until its next request", job.id)
+            job.is_unloaded, job.is_reloading = True, False
+            if not job.ownership.dormant:
+                self.rings.unload()
+            self._changed()
 
     def take_over(self, owner: str, quiet_s: float) -> None:
         """Prepare to continue the job of the lost site `owner`, which was last heard `quiet_s` ago."""

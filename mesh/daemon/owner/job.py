@@ -23,7 +23,7 @@ from mesh.protocol.survival import Survival
 from mesh.weights.locate import shown
 from mesh.wire.v1 import mesh_pb2
 from topology.cost.computing import PREFILL_TOKENS
-from topology.placement import is_confined
+from topology.placement import is_confined, is_protective
 from topology.plan import Plan
 from topology.search.drafted import billions
 
@@ -69,6 +69,9 @@ class OwnedJob(RingSet):
     kept_at_s: float = 0.0
     #: Whether a user has ended the job, or it has done its work. That also ends it at every other site that owns it.
     withdrawn: bool = False
+    #: Whether a protected job has given up its memory until its next request, and whether it loads again for one.
+    is_unloaded: bool = False
+    is_reloading: bool = False
     #: The plan for which its sites download the model from the hub, before its first epoch.
     download_plan: Plan | None = field(default=None, repr=False)
     #: What the loss of a site would cost it; None while that is unknown.
@@ -132,11 +135,25 @@ class OwnedJob(RingSet):
         return is_confined(self.wanted)
 
     @property
-    def held(self) -> bool:
-        """Whether the job keeps running when idle: a user's submission is still active, or no keep-alive timeout is
-        set.
+    def is_protected(self) -> bool:
+        """Whether its constraints or its named users keep something from somebody, and nobody has stopped it.
+
+        A job that a request starts would lack that protection. So where another job ends, as when it is idle or
+        evicted, this one is only unloaded. If it fails, no request loads its model (`mesh.names.rules`).
         """
-        return not self.keep_alive_s or self.rights.submissions.total() > 0
+        return not (self.workload or self.withdrawn) and (is_protective(self.asked) or self.names_users)
+
+    @property
+    def has_failed_protected(self) -> bool:
+        """Whether the job has failed, and keeps requests from loading its model without its protection."""
+        return self.state == JobState.FAILED and self.is_protected
+
+    @property
+    def held(self) -> bool:
+        """Whether the job keeps running when idle: a user's submission is still active, no keep-alive timeout is set,
+        or it loads again for a request.
+        """
+        return not self.keep_alive_s or self.rights.submissions.total() > 0 or self.is_reloading
 
     @property
     def loads_on_request(self) -> bool:
@@ -192,6 +209,8 @@ class OwnedJob(RingSet):
 
     def claimant(self, purpose: Purpose) -> Claimant:
         """The job as it asks for the memory of a ring. `purpose` counts only if somebody holds the job."""
+        if self.is_reloading and purpose is Purpose.RECOVERY:
+            purpose = Purpose.START  # it waits for others' answers, as a new job does
         return Claimant(self.id, self.owner, purpose if self.held else Purpose.OPTIONAL, self.priority)
 
     def finish(self) -> None:
@@ -203,6 +222,12 @@ class OwnedJob(RingSet):
         """Record that a user has cancelled the job. `state` changes later, when the job's coordinator stops."""
         self.withdrawn = True
         self.notify()
+
+    def reload(self) -> None:
+        """Have the job load its model again, if it is unloaded."""
+        if self.is_unloaded:
+            self.is_unloaded, self.is_reloading = False, True
+            self.notify()
 
     def activate(self) -> None:
         """Mark a job restored from disk as no longer dormant, so that its ownership claim counts."""

@@ -113,6 +113,8 @@ class JobRecord:
     info: ModelInfo | None = None
     quota_bytes: float = 0.0
     fallbacks: Fallbacks = field(default_factory=Fallbacks)
+    #: The disk does not have this: a stored job is unloaded if its keep-alive has run out.
+    is_unloaded: bool = False
 
     # Only a successor gets the following: they concern workers and calls, which do not outlast a restart.
 
@@ -166,6 +168,7 @@ class JobRecord:
             dials=job.dials,
             breaks=job.breaks,
             idempotency_keys=job.idempotency_keys,
+            is_unloaded=job.is_unloaded,
         )
         if isinstance(job, WorkloadJob):
             return replace(record, workload=job.workload, work=job.work, workers=job.workers, report=job.report)
@@ -212,6 +215,7 @@ class JobRecord:
             dials=dict(self.dials),
             breaks=self.breaks,
             idempotency_keys=self.idempotency_keys,
+            is_unloaded=self.is_unloaded,
             workload=self.workload,
             redundancy=self.plan.redundancy if self.plan and self.goal else None,
         )

@@ -2,7 +2,7 @@
 
 A *submission* is one user's wish that a model be served. Equal submissions share one job, so that the model is loaded
 only once. A submission *holds* its job until the user takes it back. A job that nobody holds ends, either at once or
-when it has had no requests for its keep-alive time.
+when it has had no requests for its keep-alive time. A protected job is only unloaded then: see `OwnedJob.is_protected`.
 
 A submission comes from `mesh.daemon.services.mesh_service`, and goes through these steps:
 
@@ -42,7 +42,7 @@ from mesh.daemon.jobs.rights import LOCAL, Rights, User
 from mesh.daemon.jobs.sleepers import awaited, cheapest, passed_over
 from mesh.daemon.owner.coordinator import Coordinator, Revive
 from mesh.daemon.owner.helpers import Helpers
-from mesh.daemon.owner.idle import end_when_idle, is_pinned
+from mesh.daemon.owner.idle import end_when_idle, is_idle, is_pinned, unload_when_idle
 from mesh.daemon.owner.job import MAX_KEEP_ALIVE_S, OwnedJob
 from mesh.daemon.owner.job_record import JobRecord
 from mesh.daemon.owner.metrics import JobMetrics
@@ -283,6 +283,7 @@ class Registry:
         """Make a submission one of those that hold a job, and apply its name and its constraints."""
         job.add_name(submission.name)  # this may raise, and a refused submission must not hold the job
         job.rights.submitted(submission.user, submission.others)
+        job.reload()
         if not submission.constraints.auto_mirror:
             job.forbid_mirrors()
         spare_weights = submission.constraints.spare_weights
@@ -486,6 +487,19 @@ class Registry:
         self.withdraw(job)
         return coordinator
 
+    async def unload(self, user: User, job: str) -> Workload:
+        """End a job of the user as `cancel` does, but only unload a protected one, once it has no requests."""
+        coordinator = self.get(job)
+        if not (isinstance(coordinator, Coordinator) and coordinator.job.is_protected):
+            return self.cancel(user, job)
+        coordinator.job.rights.check_own(job, user, "unload")
+        if is_idle(coordinator):
+            coordinator.unload()
+            await coordinator.rings.wait_unloaded()
+        else:
+            self._nursery.start_soon(unload_when_idle, coordinator)
+        return coordinator
+
     def take_back(self, user: User, job_id: str, *, keep_alive_s: float = 0.0, request: str = "") -> Workload:
         """Withdraw one of the user's submissions, and return the job's coordinator.
 
@@ -551,7 +565,7 @@ class Registry:
         claims = [
             Claim(job.id, self._site, job.priority, is_pinned=is_pinned(job), used_s=job.used_at_s)
             for job in self._jobs_of(user)
-            if not job.held and not self.get(job.id).requests.is_busy
+            if not (job.held or job.is_protected or self.get(job.id).requests.is_busy)
         ]
         return [claim.id for claim in quota_victims(self._site, claims, displaced)]
 
@@ -571,6 +585,10 @@ class Registry:
             self.withdraw(job_id)
         job.claimed_bytes = needed_bytes
         job.quota_bytes = user.quota.memory_bytes or math.inf
+        for failed in [each.job for each in self if each.job.has_failed_protected and each.job.rights.owned_by(user)]:
+            is_same_model = failed.model == job.model or failed.fingerprint.matches(job.fingerprint)
+            if is_same_model and job.is_protected:  # the new job takes its place
+                self.withdraw(failed.id)
 
     async def evict(self, request: peer_pb2.DisplaceRequest) -> None:
         """Evict a job, or a replica that follows load, and wait until its workers are gone.
@@ -818,7 +836,7 @@ class Registry:
         self._on_change()
 
     def _forget_oldest_ended(self) -> None:
-        ended = [job_id for job_id, coordinator in self._coordinators.items() if coordinator.job.ended]
+        ended = [each.job.id for each in self if each.job.ended and not each.job.has_failed_protected]
         for job_id in ended[:-MAX_ENDED_JOBS]:
             self._forget(job_id)
 

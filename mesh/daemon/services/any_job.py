@@ -36,12 +36,12 @@ from mesh.daemon.owner.succession.claims import claim_of
 from mesh.daemon.owner.verification import verify
 from mesh.daemon.services.search import LOST, KnownOwner, NotForwarded, OwnerSearch
 from mesh.daemon.trust.guard import Caller, user_of
-from mesh.errors import MeshError, PeerBusy, PeerUnreachable
+from mesh.errors import JobFailed, MeshError, PeerBusy, PeerUnreachable
 from mesh.models.gguf_names import without_gguf
 from mesh.names.entries import JobLocation
 from mesh.names.fingerprint import Fingerprint
 from mesh.names.rules import is_in_catalog
-from mesh.protocol.job_states import JobState
+from mesh.protocol.job_states import RELOAD, JobState
 from mesh.rpc.channel import CANCEL_S, PLAN_S, PUBLISH_S, VERIFY_S, Connection
 from mesh.rpc.client_bridge import ReplyStream, unary
 from mesh.rpc.credentials import Credentials
@@ -79,6 +79,7 @@ class AnyJob:
         cache_salt: Callable[[str], bytes] = lambda user: b"",
         direct: DirectRings | None = None,
         restart_wait_s: float = 0.0,
+        failed: Elsewhere = dict,
     ) -> None:
         """Set up the routing. Start `run` in a nursery next.
 
@@ -92,6 +93,7 @@ class AnyJob:
             cache_salt: Returns a user's salt for the prefix cache. See `SitePrefixes.salt`.
             direct: Answers requests for other peers' jobs from their rings at this site.
             restart_wait_s: How long a job that was restored from disk waits for its former sites.
+            failed: As `elsewhere`, for the jobs that have failed last.
         """
         #: Called with the user, the prompt's tokens and the answer's when a request that entered the mesh here ends.
         self.on_usage: Callable[[str, int, int], None] = lambda user, prompt_tokens, tokens: None
@@ -108,6 +110,7 @@ class AnyJob:
         self._registry = registry
         self._view = view
         self._elsewhere = elsewhere
+        self._failed = failed
         self._forwarding_credentials = forwarding_credentials
         #: This event is set, and replaced, whenever any job's owner may have changed.
         self._owners_changed = trio.Event()
@@ -154,7 +157,10 @@ class AnyJob:
                 replies.close()
 
     def known(self, caller: Caller) -> Iterator[JobLocation]:
-        """Yield every known job that serves a model. This peer's own jobs come first, and include ended ones."""
+        """Yield every known job that serves a model. This peer's own jobs come first, and include ended ones.
+
+        Of other peers' jobs that have failed, only the protected ones are among them.
+        """
         user = user_of(caller, self._view.site)
         for coordinator in self._registry:
             if not coordinator.job.workload:
@@ -163,6 +169,10 @@ class AnyJob:
         for job_id, (_, entry) in self._elsewhere().items():
             if not entry.workload:
                 yield self._with_origin(self._published_location(job_id, entry, user, is_account=is_account))
+        for job_id, (site, entry) in self._failed().items():
+            if entry.protected and site != self._view.site:
+                location = self._with_origin(self._published_location(job_id, entry, user, is_account=is_account))
+                yield location._replace(state=JobState.FAILED, error=JobFailed(f"at {site}, {entry.error}"))
 
     def _with_origin(self, job: JobLocation) -> JobLocation:
         """Add what decides which names a job may take at this site."""
@@ -174,6 +184,7 @@ class AnyJob:
 
     def _own_location(self, job: OwnedJob, user: User) -> JobLocation:
         """Describe a job of this peer, for routing the requests of `user`."""
+        is_usable = job.rights.may_use(user, is_open=self._registry.is_open())
         return JobLocation(
             job=job.id,
             names=(*job.names, job.model_name),
@@ -181,21 +192,24 @@ class AnyJob:
             state=job.state,
             own=True,
             mine=job.rights.submitter == user.name,
-            usable=job.rights.may_use(user, is_open=self._registry.is_open()),
+            usable=is_usable,
             context=0 if job.plan is None else job.plan.context,
             error=job.error,
             lacking="" if job.loads_on_request else job.lacking,  # it has only lost a race for memory
-            gives_way=not job.held,
+            gives_way=not (job.held or (job.is_protected and is_usable)),
             adapters=job.adapter_names,
             expected_by=self._expected_by(is_dormant=job.ownership.dormant),
             fingerprint=job.fingerprint,
             billions=job.billions,
             is_outdated=job.is_outdated,
             is_tentative=job.loads_on_request and job.state == JobState.PLANNING and not job.waiting,
+            is_protected=job.is_protected,
+            is_unloaded=job.is_unloaded,
         )
 
     def _published_location(self, job_id: str, entry: PublishedJob, user: User, *, is_account: bool) -> JobLocation:
         """Describe another peer's job from its gossip entry. `is_account` means that `user` is this site's account."""
+        is_usable = self._account_may_use(user.name, entry) if is_account else user.acts_for(entry.user)
         return JobLocation(
             job=job_id,
             names=(*entry.names[:MAX_NAMES], entry.model),
@@ -203,15 +217,17 @@ class AnyJob:
             state=entry.state,
             own=False,
             mine=entry.user == user.name,
-            usable=self._account_may_use(user.name, entry) if is_account else user.acts_for(entry.user),
+            usable=is_usable,
             lacking=entry.waiting if entry.state == JobState.RECOVERING and not entry.requested else "",
-            gives_way=entry.priority == LOWEST,
+            gives_way=entry.priority == LOWEST and not (entry.protected and is_usable),
             adapters=entry.adapters[:MAX_ADAPTERS],
             expected_by=self._expected_by(is_dormant=entry.dormant is not None),
             fingerprint=Fingerprint(sampled=entry.fingerprint),
             billions=entry.billions,
             is_outdated=entry.outdated,
             is_tentative=entry.requested and entry.state == JobState.PLANNING and not entry.waking,
+            is_protected=entry.protected,
+            is_unloaded=entry.waking == RELOAD,
         )
 
     def _expected_by(self, *, is_dormant: bool) -> float:
@@ -242,10 +258,10 @@ class AnyJob:
         """Look an idempotency key up in this peer's jobs, and then in those that others have published."""
         for coordinator in self._registry:
             if key in coordinator.job.idempotency_keys:
-                return self.for_client(coordinator.job.status())
+                return coordinator.job.status()
         for job, (owner, entry) in self._elsewhere().items():
             if mark(owner, key) in entry.asked:
-                return self.for_client(status_from_gossip(job, owner, entry), entry)
+                return status_from_gossip(job, owner, entry)
         return None
 
     def shown_to(self, caller: Caller, status: mesh_pb2.JobStatus) -> mesh_pb2.JobStatus:
@@ -261,18 +277,16 @@ class AnyJob:
             return False
         return not found.rights.may_use(user_of(caller, self._view.site), is_open=False)
 
-    def for_client(self, status: mesh_pb2.JobStatus, entry: PublishedJob | None = None) -> mesh_pb2.JobStatus:
-        """Add `prompt_peers` to the status of a job whose constraints keep its prompts from some sites.
+    def _with_prompt_peers(self, status: mesh_pb2.JobStatus) -> mesh_pb2.JobStatus:
+        """Add to the status of this peer's job the peers to which a client may take its prompts in a failover.
 
-        They are the peers to which a client may fail over. For another peer's job, pass its gossip `entry`.
+        They are this peer, and then those that compute for the job and may see its text.
         """
-        if entry is not None and entry.confined:
-            sites = frozenset(entry.successors)
-        elif status.job in self._registry and (job := self._registry.get(status.job).job).confines_prompts:
-            sites = placement(self._view.recent(), job.wanted).text
-        else:
-            return status
-        addresses = self._view.addresses_of(lambda site: site == status.owner or site in sites)
+        job = self._registry.get(status.job).job
+        sites = job.serving_sites - {job.owner}
+        if sites and job.confines_prompts:
+            sites &= placement(self._view.recent(), job.wanted).text
+        addresses = self._view.addresses_of(job.owner.__eq__) + self._view.addresses_of(sites.__contains__)
         complete = mesh_pb2.JobStatus(prompt_peers=mesh_pb2.PromptPeers(addresses=addresses))
         complete.MergeFrom(status)
         return complete
@@ -353,7 +367,7 @@ class AnyJob:
             async for status in statuses:
                 if owner is None and request.job not in self._registry:
                     raise JobMoved(f"job {request.job} has another owner now")
-                yield self.shown_to(caller, self.for_client(status)) if owner is None else status
+                yield self.shown_to(caller, self._with_prompt_peers(status)) if owner is None else status
 
     async def describe(self, request: mesh_pb2.JobRef, caller: Caller, credential: str) -> mesh_pb2.Document:
         """Fetch a job's plan and serving statistics from its owner. See `mesh.daemon.owner.figures`."""

@@ -126,9 +126,9 @@ class Library:
                 )
         return LoadedModel(context=job.context)
 
-    async def stop(self, job: str, caller: Caller, credential: str) -> None:
-        """End a job. Raises NotAllowed unless the caller owns it."""
-        await self._service.cancel(mesh_pb2.JobRef(job=job), caller, credential)
+    async def unload(self, job: str, caller: Caller, credential: str) -> None:
+        """Free a job's memory: see `Registry.unload`. Raises NotAllowed unless the caller owns it."""
+        await self._service.cancel(mesh_pb2.JobRef(job=job, unload=True), caller, credential)
 
     async def remove(self, name: str, caller: Caller) -> None:
         """Delete this site's copy of a model. Raises as `ModelDirectory.remove`."""

@@ -43,6 +43,7 @@ from mesh.names.forms import repository_of
 from mesh.names.listing import idle_bytes, usable_bytes
 from mesh.names.quantised import refused_repository, with_site, with_suggestion
 from mesh.names.reference import parse
+from mesh.names.refusals import ProtectedJobFailed, protected
 from mesh.names.rules import ModelIndex, Route, preferred, tie
 from mesh.protocol.job_states import TRAINING
 from mesh.rpc.channel import CANCEL_S, Connection
@@ -261,7 +262,7 @@ class MeshServicer:
         self._registry.remember_call(request.request, job)
         with self.suggesting(request.model):
             await self._registry.wait_planned(user, job)
-        status = self._jobs.for_client(job.status())
+        status = job.status()
         status.shared = is_shared
         status.modelfile_json = modelfile
         status.peers[:] = self._view.others()
@@ -334,12 +335,21 @@ class MeshServicer:
         if request.name:
             name_route = mesh_pb2.NameRoute()
             with suppress(MeshError):  # the client may still mean a training, or a job that has ended
-                route = await self.route(request.name, caller)
-                name_route = mesh_pb2.NameRoute(
-                    name=route.name, jobs=[job.job for job in preferred(route)], tie=tie(route)
-                )
+                name_route = await self._name_route(request.name, caller)
         jobs = [self._jobs.shown_to(caller, status) for status in self.statuses()]
         return mesh_pb2.JobsReply(jobs=jobs, peers=self._view.others(), route=name_route)
+
+    async def _name_route(self, name: str, caller: Caller) -> mesh_pb2.NameRoute:
+        try:
+            route = await self.route(name, caller)
+        except ProtectedJobFailed as error:
+            return mesh_pb2.NameRoute(protection=str(error))
+        jobs = preferred(route)
+        found = mesh_pb2.NameRoute(name=route.name, jobs=[job.job for job in jobs], tie=tie(route))
+        if jobs and jobs[0].is_protected:
+            found.protected_job = jobs[0].job
+            found.protection = protected(name, jobs[0].job) if jobs[0].mine else ""
+        return found
 
     async def route(self, name: str, caller: Caller) -> Route:
         """Decide where the caller's requests for a model's name go. Raises the errors of `ModelIndex.route`."""
@@ -349,10 +359,8 @@ class MeshServicer:
 
     def statuses(self) -> list[mesh_pb2.JobStatus]:
         """Return the status of every known job, beginning with those that this peer owns."""
-        for_client = self._jobs.for_client
-        own = [for_client(coordinator.job.status()) for coordinator in self._registry]
-        others = self._peer.elsewhere().items()
-        return own + [for_client(status_from_gossip(job, owner, entry), entry) for job, (owner, entry) in others]
+        own = [coordinator.job.status() for coordinator in self._registry]
+        return own + [status_from_gossip(job, owner, entry) for job, (owner, entry) in self._peer.elsewhere().items()]
 
     async def Cancel(self, request: mesh_pb2.JobRef, context: CallContext) -> mesh_pb2.JobStatus:
         """End a job; returns when it has ended."""
@@ -361,7 +369,8 @@ class MeshServicer:
     async def cancel(self, request: mesh_pb2.JobRef, caller: Caller, credential: str) -> mesh_pb2.JobStatus:
         """End a job at its owner, wait for that, and return the job's status.
 
-        With `request.unless_shared`, only the caller's own submission is withdrawn: see `Registry.take_back`.
+        With `request.unless_shared`, only the caller's own submission is withdrawn: see `Registry.take_back`. For
+        `request.unload` see `Registry.unload`.
         """
 
         async def call(owner: Connection | None) -> mesh_pb2.JobStatus:
@@ -373,6 +382,8 @@ class MeshServicer:
                 coordinator = self._registry.take_back(
                     user, request.job, keep_alive_s=request.keep_alive_s, request=request.request
                 )
+            elif request.unload:
+                coordinator = await self._registry.unload(user, request.job)
             else:
                 coordinator = self._registry.cancel(user, request.job)
             with trio.move_on_after(CANCEL_S):

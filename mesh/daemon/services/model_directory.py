@@ -115,16 +115,28 @@ class ModelDirectory:
             with suppress(MeshError):  # the scan has logged what cannot be read
                 await self._weights.note_downloads()
                 await self._note_used_models()
-            await trio.sleep(SCAN_S)
+            sizes = self._protected_sizes()
+            with trio.move_on_after(SCAN_S):
+                while self._protected_sizes() <= sizes:  # noqa: ASYNC110 - the registry has no events
+                    await trio.sleep(GOSSIP_S)
             await self.scan()
+
+    def _protected_sizes(self) -> set[int]:
+        """The sizes of the offered files that this peer's protected jobs serve, under one of their names at least."""
+        found = self._weights.local.found
+        files = [run.info.file for run in self._registry if run.job.is_protected and run.info and run.info.file]
+        return {found[name].size_bytes for file in files if (name := listed_name(file.name)) in found}
 
     async def _note_used_models(self) -> None:
         """Announce the fingerprints of the offered models that are hashed, or that another site's job is named after.
 
+        Also those that may be a protected job's file under another name, so that no site loads it by that name.
         Reading samples of all the others would keep a slow disk busy for minutes.
         """
         local = self._weights.local
         used = {row["name"] for row in local.rows} | {listed_name(job.model) for _, job in self._elsewhere().values()}
+        sizes = self._protected_sizes()
+        used |= {name for name, each in local.found.items() if each.size_bytes in sizes}
         paths = self._folders | {name: each.path for name, each in local.found.items()}
         for name in sorted(used & paths.keys())[:MAX_HELD]:
             if (name, paths[name]) not in local.fingerprints:  # each scan refreshes the others

@@ -102,10 +102,12 @@ class OnDemand:
         return job.id
 
     def keep(self, job_id: str, caller: Caller, seconds: float) -> None:
-        """Set how long a job may stay idle from now on, if a request has started it here and the caller may end it."""
-        job = next((each for each in self._started.values() if each.id == job_id), None)
-        user = user_of(caller, self._site)
-        if job is None or job.ended or job_id not in self._registry or not job.rights.owned_by(user):
+        """Set how long a job may stay idle from now on, if requests load it here and the caller may end it."""
+        if job_id not in self._registry:
+            return
+        job = self._registry.get(job_id).job
+        loads_on_request = job.is_protected or job in self._started.values()
+        if job.ended or not (loads_on_request and job.rights.owned_by(user_of(caller, self._site))):
             return
         seconds = min(max(seconds, MIN_KEEP_ALIVE_S), MAX_KEEP_ALIVE_S)
         job.used_at_s = trio.current_time()

@@ -149,10 +149,16 @@ class NameRoute(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     JOBS_FIELD_NUMBER: _builtins.int
     TIE_FIELD_NUMBER: _builtins.int
+    PROTECTED_JOB_FIELD_NUMBER: _builtins.int
+    PROTECTION_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """what it has resolved to; empty if it leads nowhere"""
     tie: _builtins.str
     """the refusal, if equally preferred jobs serve different models"""
+    protected_job: _builtins.str
+    """the first of `jobs`, if it is protected: no command loads the model beside it unasked"""
+    protection: _builtins.str
+    """the refusal of such a load, if the job is the caller's own or has failed"""
     @_builtins.property
     def jobs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the live jobs that serve it, the preferred first; without any, a request loads `name`"""
@@ -163,10 +169,12 @@ class NameRoute(_message.Message):
         name: _builtins.str = ...,
         jobs: _abc.Iterable[_builtins.str] | None = ...,
         tie: _builtins.str = ...,
+        protected_job: _builtins.str = ...,
+        protection: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["jobs", b"jobs", "name", b"name", "tie", b"tie"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["jobs", b"jobs", "name", b"name", "protected_job", b"protected_job", "protection", b"protection", "tie", b"tie"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -275,6 +283,7 @@ class JobRef(_message.Message):
     UNLESS_SHARED_FIELD_NUMBER: _builtins.int
     KEEP_ALIVE_S_FIELD_NUMBER: _builtins.int
     REQUEST_FIELD_NUMBER: _builtins.int
+    UNLOAD_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     unless_shared: _builtins.bool
     """to Cancel: end it only where no other submission was answered with it"""
@@ -282,6 +291,8 @@ class JobRef(_message.Message):
     """with unless_shared: and then only once it had no requests for so long"""
     request: _builtins.str
     """with unless_shared: an id that the client draws, so that a retry withdraws nothing more"""
+    unload: _builtins.bool
+    """to Cancel: a protected job only frees its memory, until its next request"""
     def __init__(
         self,
         *,
@@ -289,10 +300,11 @@ class JobRef(_message.Message):
         unless_shared: _builtins.bool = ...,
         keep_alive_s: _builtins.float = ...,
         request: _builtins.str = ...,
+        unload: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "keep_alive_s", b"keep_alive_s", "request", b"request", "unless_shared", b"unless_shared"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "keep_alive_s", b"keep_alive_s", "request", b"request", "unless_shared", b"unless_shared", "unload", b"unload"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -582,7 +594,7 @@ class JobStatus(_message.Message):
 
     @_builtins.property
     def prompt_peers(self) -> Global___PromptPeers:
-        """absent unless its constraints keep prompts from some sites"""
+        """only from Watch"""
 
     def __init__(
         self,

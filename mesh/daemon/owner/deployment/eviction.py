@@ -30,10 +30,14 @@ class Eviction:
         self.scope = trio.CancelScope()
         self.done = trio.Event()
 
-    async def request(self, reason: str) -> None:
-        """Interrupt the ring, and wait until its workers are gone. The caller sets the timeout."""
+    def interrupt(self, reason: str) -> None:
+        """Have the ring end its workers."""
         self.reason = reason
         self.scope.cancel()
+
+    async def request(self, reason: str) -> None:
+        """Interrupt the ring, and wait until its workers are gone. The caller sets the timeout."""
+        self.interrupt(reason)
         await self.done.wait()
 
 

@@ -4,7 +4,8 @@
                             └──(failed, or another site's now)──> nothing
 
 A job that failed while one of its sites was down keeps its record: that may have been the beginning of a restart of all
-sites. It comes back with the next start, unless its model has been submitted again.
+sites. It comes back with the next start, unless its model has been submitted again. A protected job
+(`OwnedJob.is_protected`) keeps its record until a user stops it, however it has failed and however long it is idle.
 
 A peer that leaves changes no record of a job that it hands over or stops: its successor may be leaving too.
 """
@@ -128,11 +129,13 @@ class JobKeeper:
         for stored in found.served:
             if stored.owner != self._site:
                 logger.error("job %s is not served again: its site was called %s", stored.id, stored.owner)
-            elif 0 < stored.expires_at <= self._wall() or not is_wanted(stored):
+                continue
+            has_expired = 0 < stored.expires_at <= self._wall()
+            if (has_expired and not stored.job().is_protected) or not is_wanted(stored):
                 self._forget(stored.id)  # no tombstone: a successor may serve it, for users who came since
             else:
                 logger.info("job %s was served before this start, and comes back", stored.id)
-                self.begin(stored, {*stored.successors, *_sites_of(stored)})
+                self.begin(replace(stored, is_unloaded=has_expired), {*stored.successors, *_sites_of(stored)})
 
     def begin(self, stored: StoredJob, sites: Collection[str]) -> None:
         """Start reviving a stored job, which stays dormant while it waits for `sites`.
@@ -306,8 +309,10 @@ class JobKeeper:
             self._make_tombstone(entry.stored)
             self._idled.add(job.id)
         elif entry.retries is not None:
-            entry.stored = replace(entry.stored, counter=job.counter)
+            entry.stored = replace(entry.stored, counter=job.counter, is_unloaded=job.is_unloaded)
             self._revive(entry, entry.retries.next_s(), str(job.error))
+        elif job.is_protected:
+            return
         elif (entry.stored.failed or self._has_lost_a_site(job, entry.stored)) and self._is_only(job):
             entry.stored = replace(entry.stored, failed=True)
         else:
@@ -362,6 +367,8 @@ class JobKeeper:
         later = self._wall() + job.keep_alive_s
         is_used = job.held or requests.running or requests.answered_s > entry.answered_s
         is_new = not expires_at or job.keep_alive_s != entry.stored.keep_alive_s
+        if job.is_unloaded:
+            return min(expires_at or math.inf, self._wall())
         if is_new or (is_used and later - expires_at > KEEP_ALIVE_STEP * job.keep_alive_s):
             entry.answered_s = requests.answered_s
             return later

@@ -123,6 +123,8 @@ class Revival:
         former = replace(stored.plan, displaces=()) if stored.plan is not None and is_same_model else None
         if former is not None:
             runner.waits.expect(former)
+        await runner.waits.while_unloaded()
+        if former is not None:
             await self._wait_for_parking(runner.ring.job.id, former)
         while True:
             snapshot = self._view.snapshot()

@@ -154,6 +154,20 @@ class JobRings:
                 elif not runner.ring.is_stuck:
                     nursery.start_soon(runner.evict, reason)
 
+    def unload(self) -> None:
+        """End the scaled rings, and have the others end their workers and wait until the job loads again."""
+        for runner in self:
+            if runner.ring.is_scaled:
+                self.end(runner.ring.id, "it is unloaded")
+            else:
+                runner.unload()
+
+    async def wait_unloaded(self) -> None:
+        """Wait until `unload` has freed the memory of all rings, for `YIELD_S` at most."""
+        with trio.move_on_after(YIELD_S):
+            for runner in self.with_ending:
+                await (runner.released if runner.ring.ended else runner.unloaded).wait()
+
     async def evict_scaled(self, ring_id: str) -> None:
         """End the scaled ring with this id, if there is one, and wait until its workers are gone."""
         if (runner := self._runners.get(ring_id)) is not None and runner.ring.is_scaled:

@@ -82,6 +82,7 @@ from mesh.daemon.owner.rings.spares import Spares
 from mesh.daemon.owner.rings.waits import RingWaits
 from mesh.daemon.owner.workload import FREED_S, user_error
 from mesh.errors import (
+    UNLOADED,
     DeadlineExceeded,
     JobFailed,
     MeshError,
@@ -156,6 +157,9 @@ class RingRunner:
         self.loaded_in_s = 0.0
         #: Set once the ring has ended and its workers are gone.
         self.released = trio.Event()
+        #: Set unless `unload` is still ending its workers.
+        self.unloaded = trio.Event()
+        self.unloaded.set()
         #: The epoch that is deployed or serves; None between two.
         self._live: LiveEpoch | None = None
         #: How the first epoch at this owner begins.
@@ -250,6 +254,9 @@ class RingRunner:
         ring, plan = self.ring, self.ring.plan
         assert plan is not None, "a ring without a plan has nothing to go on with"
         ring.has_served = True
+        if self._context.job.is_unloaded:
+            self.waits.note_unloaded()
+            return
         self.serving.inherited = True
         ring.crashes.note_answer(ring.id, plan)
         self._race.note_served(home := ring.home or plan)
@@ -277,6 +284,12 @@ class RingRunner:
     async def evict(self, reason: str) -> None:
         """End the ring's workers for another job, after which it waits for capacity. The caller sets the timeout."""
         await self._eviction.request(reason)
+
+    def unload(self) -> None:
+        """Admit no further request, and end the ring's workers. It then waits until its job loads again."""
+        self.waits.note_unloaded()
+        self.unloaded = self._eviction.done
+        self._eviction.interrupt(UNLOADED)
 
     def cancel(self) -> None:
         """Let `run` return."""
@@ -313,6 +326,8 @@ class RingRunner:
         try:
             if not self.serving.is_open:
                 await self.open_model()
+            if await self.waits.while_unloaded():
+                spec = EpochSpec()
             return await self._perform(await self._run_epoch(spec))
         except Exception as error:
             self._live = None
@@ -330,7 +345,8 @@ class RingRunner:
         await self.release_workers(ring.plan)
         self._eviction.done.set()
         self._eviction = Eviction()
-        await self.waits.for_capacity(PlanError(reason), DISPLACE_DEADLINE_S)
+        if reason != UNLOADED:
+            await self.waits.for_capacity(PlanError(reason), DISPLACE_DEADLINE_S)
 
     async def _run_epoch(self, spec: EpochSpec) -> NextAction:
         """Plan, deploy and serve one epoch, and decide what follows it. Raises MeshError and TopologyError."""
@@ -576,6 +592,7 @@ class RingRunner:
         self.planning.note_deployment(None)
         self.waits.note_served()
         self.ring.has_served, self.ring.is_failing_over = True, False
+        self._context.job.is_reloading = False
         self.ready_at_s = trio.current_time()
         self.loaded_in_s = max(self.loaded_in_s, self.ready_at_s - began_at)
         self._transition(JobState.READY)

@@ -30,7 +30,7 @@ from mesh.daemon.owner.planning.waking import Waking, shortfall
 from mesh.daemon.owner.requests.manager import RequestManager
 from mesh.daemon.owner.rings.context import Admit, JobContext
 from mesh.errors import REPLACED, MeshError, ModelError, PlanError, is_without_source
-from mesh.protocol.job_states import JobState
+from mesh.protocol.job_states import RELOAD, JobState
 from topology import Plan, TopologyError
 from topology.network.reach import are_connected
 from topology.weights.disks import Disks
@@ -194,6 +194,30 @@ class RingWaits:
             self._job.overdue = PlanError(f"job {self._job.id} waits for {missing(error, {})}: try again later")
             self._changed()
             await self.shortage.wait(error, pause_s)
+
+    # ---------------------------------------------------------------- while the job is unloaded
+
+    def note_unloaded(self) -> None:
+        """Take the ring off its devices, and show it as asleep."""
+        ring = self._ring
+        self.shortage.over()
+        ring.set_waking(RELOAD, ())
+        ring.transition(JobState.RECOVERING if ring.plan is not None else ring.state)
+        ring.unplace(ring.sites)
+
+    async def while_unloaded(self) -> bool:
+        """Wait until a request or a submission loads the job again. Returns False at once unless it is unloaded."""
+        job = self._job
+        if not (job.is_unloaded or self._ring.waiting == RELOAD):
+            return False
+        self.note_unloaded()
+        self._changed()
+        while job.is_unloaded and not self._context.control.requests.users:
+            await job.changed()
+        job.reload()
+        self._ring.set_waiting("")
+        self._changed()
+        return True
 
     # ---------------------------------------------------------------- waking sites
 

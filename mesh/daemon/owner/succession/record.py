@@ -125,6 +125,7 @@ class _SentJob(Struct, kw_only=True):
     rings: list[_SentRing] | UnsetType = UNSET
     #: The constraints `survive` and `max_pause_s`, which release 0.5 refuses. It serves without them.
     goal: dict[str, Any] | UnsetType = UNSET
+    unloaded: bool | UnsetType = UNSET
 
 
 def pack_job(job: OwnedJob, info: ModelInfo | None, appointment: bytes, weights: bytes = b"") -> bytes:
@@ -146,6 +147,7 @@ def pack_record(record: JobRecord, appointment: bytes, weights: bytes) -> bytes:
         strategy=record.strategy,
         constraints={key: value for key, value in record.constraints.items() if key not in (*apart, *record.goal)},
         goal=record.goal or UNSET,
+        unloaded=record.is_unloaded or UNSET,
         fewest_sites=is_fewest_sites or UNSET,
         spare_weights=record.constraints.get("spare_weights", UNSET),
         names=list(record.names),
@@ -239,6 +241,7 @@ class RecordedJob:
                 offer=sent.weights,
                 listed=listed,
                 listed_by=listed_by,
+                is_unloaded=sent.unloaded is True,
                 fallbacks=Fallbacks() if sent.fallbacks is UNSET else sent.fallbacks,
             )
             recorded = record.job(is_deployed=True)

@@ -190,7 +190,7 @@ def _fingerprint(coordinator: Workload) -> tuple[object, ...]:
     submissions = frozenset(rights.submissions.items()), frozenset(rights.foreground.items())
     names, dials = tuple(job.names), frozenset(job.dials.items())
     granted, breaks = frozenset(rights.granted), frozenset(job.breaks.items())
-    keys = job.idempotency_keys, job.keep_alive_s
+    keys = job.idempotency_keys, job.keep_alive_s, job.is_unloaded
     rings = [
         (
             ring.facts._replace(move=None),
