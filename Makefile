@@ -45,7 +45,7 @@ MAIN_TESTS = $$(grep -E '^(tests|--)' tests/main.txt)
 LLAMA_TESTS = $(patsubst %,tests/worker/test_%.py,backend_contract build_check disk_models short_caches \
   recurrent_models draft_heads ggml_architectures ggml_batches ggml_shards ggml_swapping)
 # Without the other backends, and the tests that give a file of one llama.cpp to another.
-OF_THIS_LLAMA = not (pytorch or jax or vulkan or lavapipe or older_release or llama_server)
+OF_THIS_LLAMA = not (pytorch or jax or vulkan or lavapipe or on_a_gpu or older_release or own_server)
 
 # Tests read the small model from its folder: no library may look for a hub.
 export HF_HUB_OFFLINE := 1
