@@ -183,7 +183,7 @@ def test_a_loaded_model_scales_by_default_over_idle_models_but_not_over_submitte
         mesh.wait(8)
         kept = next(each for each in mesh.jobs() if each.model == "kept")
         crowd(mesh, "c", job, requests=20)
-        assert (replicas(job), idle.state, kept.state) == ([("b",)], "cancelled", "ready")
+        assert (replicas(job), idle.is_unloaded, kept.state) == ([("b",)], True, "ready")
         crowd(mesh, "c", kept)
         assert not kept.scaled_plans
 
@@ -223,10 +223,18 @@ def submit_during_an_answer(mesh):
     return waits
 
 
+def served_instead(mesh):
+    """The second of two jobs, once it serves and the first, which is kept to its site, stays unloaded."""
+    mesh.wait(8)
+    former, job = mesh.jobs()
+    mesh.until(lambda: former.is_unloaded and job.is_ready)
+    return job
+
+
 def test_a_submission_lets_a_loaded_model_finish_its_answers():
     with running(gib=12.0) as mesh:
         assert "job OLD to finish its answers" in submit_during_an_answer(mesh)
-        job = mesh.served()
+        job = served_instead(mesh)
         assert (job.model, job.waiting, job.counter) == ("other", "", 1)
 
 
@@ -235,7 +243,7 @@ def test_a_model_that_stays_busy_gives_way_to_a_submission_in_the_end(monkeypatc
     with running(gib=12.0) as mesh:
         with pytest.RaisesGroup(JobCancelled, allow_unwrapped=True):
             submit_during_an_answer(mesh)
-        assert mesh.served().model == "other"
+        assert served_instead(mesh).model == "other"
 
 
 def test_idle_models_make_room_for_a_loaded_model_that_loses_its_site():
@@ -244,14 +252,14 @@ def test_idle_models_make_room_for_a_loaded_model_that_loses_its_site():
         mesh.until(lambda: idle.idle)
         mesh.simulation.after(1.0, mesh.sites["c"].kill)
         mesh.ask("a", generate(job, prompt_of(1), count=200))
-        assert (job.plan.sites, idle.state) == (("b",), "cancelled")
+        assert (job.plan.sites, idle.is_unloaded) == (("b",), True)
 
 
-@pytest.mark.parametrize(("is_guest", "state"), [(False, "cancelled"), (True, "ready")])
-def test_a_replica_evicts_an_idle_model_unless_the_load_is_a_guests(monkeypatch, is_guest, state):
+@pytest.mark.parametrize("is_guest", [False, True])
+def test_a_replica_evicts_an_idle_model_unless_the_load_is_a_guests(monkeypatch, is_guest):
     with running(gib=12.0) as mesh:
         idle, job = load(mesh, "idle", {"sites": ["b"]}), load(mesh, constraints={"sites": ["b", "c"]})
         mesh.until(lambda: idle.idle)
         monkeypatch.setattr(Quota, "allows_jobs", not is_guest)
         crowd(mesh, "a", job)
-        assert idle.state == state
+        assert (idle.is_ready, idle.is_unloaded) == (is_guest, not is_guest)

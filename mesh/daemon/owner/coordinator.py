@@ -44,7 +44,7 @@ from mesh.daemon.owner.rings.reconciler import Reconciler
 from mesh.daemon.owner.rings.runner import RingRunner
 from mesh.daemon.owner.rings.survival import SurvivalWatch
 from mesh.daemon.owner.workload import Workload
-from mesh.errors import MeshError
+from mesh.errors import UNLOADED, JobCancelled, MeshError
 from mesh.wire.v1 import mesh_pb2
 from topology import Plan
 
@@ -214,15 +214,15 @@ class Coordinator(Workload):
     async def evict(self, reason: str) -> None:
         """Free the job's memory. A job that has served and `is_desired` then waits for capacity.
 
-        So does a protected job that nobody holds, if it has requests, and otherwise it is unloaded. Any other job ends.
+        A protected job that nobody holds ends its requests, and is unloaded. Any other job ends.
         """
         job = self.job
-        stays = job.is_protected and not (job.held or job.ended)
-        if stays and not self.requests.is_busy:
+        if job.is_protected and not (job.held or job.ended):
+            self.requests.refuse(self.requests.users, JobCancelled(f"job {job.id} was {reason}", reason=UNLOADED))
             self.unload()
             await self.rings.wait_unloaded()
         else:
-            await (self.rings.evict(reason) if stays or job.outlasts_errors else super().evict(reason))
+            await (self.rings.evict(reason) if job.outlasts_errors else super().evict(reason))
 
     def unload(self) -> None:
         """End the job. A protected one only ends its workers, and loads again for its next request."""
