@@ -37,6 +37,8 @@ class ClientBase:
         self._home = self.address
         #: By job: when its owner last named the other peers that may get its prompts, and their addresses.
         self._prompt_peers: dict[str, tuple[float, tuple[str, ...]]] = {}
+        #: For each job that no other site may take over, the address of its owner, if it has one.
+        self._sole_owners: dict[str, tuple[str, ...]] = {}
 
     @property
     def address(self) -> str:
@@ -61,8 +63,16 @@ class ClientBase:
         request.request = request.request or secrets.token_hex(12)
         return request
 
+    def _only_peers(self, request: object) -> tuple[str, ...]:
+        """Return the only peers that are worth a request, or nothing if any may lead to its job."""
+        if isinstance(request, pb.GenerateRequest) and request.job in self._sole_owners:
+            return (self._home, *self._sole_owners[request.job])
+        return ()
+
     def _connection_for(self, request: object) -> Connection:
-        """Return the current connection, and note in a submission whether that is to another peer than the home."""
+        """Return the current connection. If `request` must not go to that peer, first switch to the home peer."""
+        if (only := self._only_peers(request)) and self.address not in only:
+            self._adopt(self._dial(self._home))
         if isinstance(request, pb.JobSpec):
             request.failed_over = self.address != self._home
         return self._connection
@@ -72,11 +82,23 @@ class ClientBase:
         address = self._connection_for(request).address
         is_submission = isinstance(request, pb.JobSpec | pb.TrainSpec) and bool(request.request)
         kind = SubmissionCandidates if is_submission else PeerCandidates
-        return kind(address, self._peers, follows_job=follows_job, has_answered=self._has_answered, repeats=anywhere)
+        return kind(
+            address,
+            self._peers,
+            follows_job=follows_job,
+            only=self._only_peers(request),
+            has_answered=self._has_answered,
+            repeats=anywhere,
+        )
 
     def _learn(self, reply: Any) -> None:
         """Remember the other peers that a reply lists, as candidates for failover."""
         self._has_answered = True
+        for status in reply.jobs if isinstance(reply, pb.JobsReply) else [reply]:
+            if isinstance(status, pb.JobStatus) and status.prompt_peers.is_final:
+                self._sole_owners[status.job] = tuple(status.prompt_peers.addresses)
+            elif isinstance(status, pb.JobStatus) and status.HasField("prompt_peers"):
+                self._sole_owners.pop(status.job, None)
         if named := getattr(reply, "peers", ()):
             self._peers = PeerCandidates(self.address, self._peers).learn(self.address, named)
 

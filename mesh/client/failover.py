@@ -31,6 +31,7 @@ Rules:
    than by silence. It waits longer for pings, as it has nowhere else to go (`mesh.rpc.patience`).
 10. A prompt goes only to the peer that the user named, the job's owner, and the peers that compute for the job. Any
     other candidate is first asked, without the prompt, which peers those are now, and the attempt goes to one of them.
+    If a job's constraints leave only its owner, there is no other candidate.
 
 Example: a stream's candidates are a, b and c, and a, which owns the job, loses its power. The client tries b at once
 (rule 1), which does not know the job yet, and then c, which is busy (rule 3). It pauses for 0.1 s, and tries a, b and
@@ -84,6 +85,7 @@ class PeerCandidates:
         address: The peer at which the call begins.
         others: The other candidates.
         follows_job: Whether the call follows a job.
+        only: If this names peers, they replace `others` and all that replies name.
         has_answered: Whether any peer has answered this client before.
         repeats: Whether the call may be repeated at all.
     """
@@ -94,15 +96,17 @@ class PeerCandidates:
         others: Iterable[str] = (),
         *,
         follows_job: bool = True,
+        only: tuple[str, ...] = (),
         has_answered: bool = False,
         repeats: bool = True,
     ) -> None:
         self._has_answered = has_answered
         self._repeats = repeats
         self._patience = Patience()
+        self._only = only
         self._follows_job = follows_job
         self._skipped = _SKIPPED_FOR_A_JOB if follows_job else _SKIPPED
-        self._addresses = tuple(dict.fromkeys((address, *others)))
+        self._addresses = tuple(dict.fromkeys((address, *(only or others))))
         self._tries = 0
         self._referrals = count()
         #: When the failover gives up, and the error that began it. Both are None unless one is under way.
@@ -121,7 +125,7 @@ class PeerCandidates:
 
         Earlier candidates stay at the end: a peer that is down now may be back when the current one is lost.
         """
-        self._addresses = tuple(dict.fromkeys((address, *others, *self._addresses)))[:MAX_KNOWN]
+        self._addresses = tuple(dict.fromkeys((address, *(self._only or others), *self._addresses)))[:MAX_KNOWN]
         return self._addresses
 
     def for_prompt(self, address: str, allowed: Sequence[str]) -> str:

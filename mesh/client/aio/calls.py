@@ -102,7 +102,7 @@ class FailoverClient(ClientBase):
 
     async def _for_prompt(self, job: str, connection: Connection, candidates: PeerCandidates) -> Connection:
         """Return `connection` if its peer may get a job's prompts, or else a new one to a peer that may."""
-        if connection.address == self._home:
+        if connection.address in (self._home, *self._sole_owners.get(job, ())):
             return connection
         until = runtime.now() + JOB_S
         while (known := self._prompt_peers.get(job)) is None or runtime.now() > known[0] + PROMPT_PEERS_S:

@@ -277,11 +277,31 @@ class AnyJob:
             return False
         return not found.rights.may_use(user_of(caller, self._view.site), is_open=False)
 
+    def for_client(self, status: mesh_pb2.JobStatus, entry: PublishedJob | None = None) -> mesh_pb2.JobStatus:
+        """Add `prompt_peers` to the status of a job whose constraints keep its prompts from every site but its owner.
+
+        For another peer's job, pass its gossip `entry`.
+        """
+        if entry is not None:
+            is_final = entry.confined and entry.state == JobState.READY and not entry.successors
+        elif status.job in self._registry and (job := self._registry.get(status.job).job).confines_prompts:
+            is_final = placement(self._view.recent(), job.wanted).text <= {job.owner}
+        else:
+            is_final = False
+        if not is_final:
+            return status
+        peers = mesh_pb2.PromptPeers(addresses=self._view.addresses_of(status.owner.__eq__), is_final=True)
+        complete = mesh_pb2.JobStatus(prompt_peers=peers)
+        complete.MergeFrom(status)
+        return complete
+
     def _with_prompt_peers(self, status: mesh_pb2.JobStatus) -> mesh_pb2.JobStatus:
         """Add to the status of this peer's job the peers to which a client may take its prompts in a failover.
 
         They are this peer, and then those that compute for the job and may see its text.
         """
+        if (final := self.for_client(status)).HasField("prompt_peers"):
+            return final
         job = self._registry.get(status.job).job
         sites = job.serving_sites - {job.owner}
         if sites and job.confines_prompts:

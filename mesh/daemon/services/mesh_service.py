@@ -262,7 +262,7 @@ class MeshServicer:
         self._registry.remember_call(request.request, job)
         with self.suggesting(request.model):
             await self._registry.wait_planned(user, job)
-        status = job.status()
+        status = self._jobs.for_client(job.status())
         status.shared = is_shared
         status.modelfile_json = modelfile
         status.peers[:] = self._view.others()
@@ -359,8 +359,10 @@ class MeshServicer:
 
     def statuses(self) -> list[mesh_pb2.JobStatus]:
         """Return the status of every known job, beginning with those that this peer owns."""
-        own = [coordinator.job.status() for coordinator in self._registry]
-        return own + [status_from_gossip(job, owner, entry) for job, (owner, entry) in self._peer.elsewhere().items()]
+        for_client = self._jobs.for_client
+        own = [for_client(coordinator.job.status()) for coordinator in self._registry]
+        others = self._peer.elsewhere().items()
+        return own + [for_client(status_from_gossip(job, owner, entry), entry) for job, (owner, entry) in others]
 
     async def Cancel(self, request: mesh_pb2.JobRef, context: CallContext) -> mesh_pb2.JobStatus:
         """End a job; returns when it has ended."""
