@@ -36,13 +36,13 @@ class PipelineProof:
 
     def train(self, model, site, peer, constraints, **options):
         self.options |= options
-        data = self.data = {site: str(self.gate)}
+        data, self.trusted = {site: str(self.gate)}, constraints["trusted_sites"]
         return mesh.train(
             f"{self.file}:texts", model=model, data=data, peer=peer, constraints=constraints, **self.options
         )
 
     def kill_middle_stage(self, job, fleet):
-        """Kill a middle site after a copy, one without data if possible. Returns the last progress and it."""
+        """Kill a middle site after a copy, an untrusted one if possible. Returns the last progress and it."""
         for status in job.watch(WAIT_S):
             assert status.failure is None, status.error
             self.before = TrainingProgress.of(status.report)
@@ -50,7 +50,7 @@ class PipelineProof:
                 break
         _, *middle, _ = sites = [each["site"] for each in self.before.stages]
         assert len(set(sites)) == 3, self.before.why  # one of them may hold both ends
-        lost = min(middle, key=lambda site: site in self.data)
+        lost = min(middle, key=lambda site: site in self.trusted)
         fleet.kill(lost)
         self.gate.touch()
         progress = job.wait(WAIT_S).progress()
