@@ -620,7 +620,7 @@ async def test_a_successor_keeps_the_models_offer_though_the_last_record_came_wi
     lacking_the_model(monkeypatch, hashing_s=0)
     async with three_sites(tmp_path, stages=2) as (world, job):
 
-        async def never(self, model, content, progress):
+        async def never(self, model, content, progress, job):
             await trio.sleep_forever()
 
         monkeypatch.setattr(Sites, "offer", never)  # each successor subscribes again once it has found the model
