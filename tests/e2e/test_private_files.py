@@ -134,6 +134,7 @@ def test_a_job_of_a_private_file_outlasts_restarts_and_the_loss_of_its_home(diar
             job = kim.submit(str(diary), "pipeline", constraints)
             job.wait(WAIT_S)
         expected = at.answer("kim")
+        assert at.run("kim", "verify", job.id)[0] == 0  # other sites fetch each stage's layers
         root = at.root("kim")
         restart()
         until(lambda: all(map(answers, fleet.sites)))

@@ -264,12 +264,20 @@ def ring_protocol(view: ClusterView, plan: Plan) -> int:
 
 
 async def load_shard(
-    view: ClusterView, site: str, request: peer_pb2.PrepareRequest, part: Assignment, progress: ProgressListener
+    view: ClusterView,
+    site: str,
+    request: peer_pb2.PrepareRequest,
+    part: Assignment,
+    progress: ProgressListener,
+    *,
+    job: str = "",
 ) -> LoadedShard:
     """Have a site load one shard, from its own files if their content matches, or else from sites that have it.
 
-    Raises the site's error, ModelError if no site has the model, and DeadlineExceeded.
+    `job` is the job whose files it gets, if the request has an id of its own. Raises the site's error, ModelError if no
+    site has the model, and DeadlineExceeded.
     """
+    job = job or request.job
     with renewed_deadline(f"{site}/{request.device}", progress) as report:
 
         def hashing(done: int, total: int, step: LoadStep = LoadStep.VERIFYING) -> None:
@@ -279,11 +287,11 @@ async def load_shard(
         try:
             return await peer.prepare(request, report)
         except ModelMissing:
-            request.weights = await view.offer(part.model, part.content, hashing, request.job)
+            request.weights = await view.offer(part.model, part.content, hashing, job)
             if (draft := part.draft or part.head_file) is not None:
-                request.draft_weights = await view.offer(draft.model, draft.content, hashing, request.job)
+                request.draft_weights = await view.offer(draft.model, draft.content, hashing, job)
             request.adapter_weights[:] = [
-                await view.offer(name, content, hashing, request.job) for name, content in part.adapters
+                await view.offer(name, content, hashing, job) for name, content in part.adapters
             ]
         return await peer.prepare(request, report)
 

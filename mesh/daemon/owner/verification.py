@@ -114,7 +114,8 @@ async def _report(
     failures: list[str] = []
     for site, device in list(_verifiers(ring, plan, index, part, view, constraints=constraints))[:_MAX_VERIFIERS]:
         try:
-            opinions.append({"by": f"{site}/{device}", **await _recomputed(view, site, device, part, sample)})
+            opinion = await _recomputed(view, site, device, part, sample, job=ring.id)
+            opinions.append({"by": f"{site}/{device}", **opinion})
         except MeshError as error:
             failures.append(f"{site}: {error}")
         if len(opinions) == 2 or (opinions and not opinions[-1]["differs"]):
@@ -186,7 +187,7 @@ def _verifiers(
 
 
 async def _recomputed(
-    view: ClusterView, site: str, device: str, part: Assignment, sample: StageSample
+    view: ClusterView, site: str, device: str, part: Assignment, sample: StageSample, *, job: str
 ) -> dict[str, Any]:
     """Have a site recompute a sample: `{"differs", "distance", "tolerance"}`. Raises MeshError."""
     epoch = wire_epoch(part.epoch)
@@ -199,7 +200,7 @@ async def _recomputed(
         sample=encode(sample),
     )
     async with view.peer(site).events(peer_pb2.EventsRequest(job=part.job, epoch=epoch)):  # the worker's lease
-        reply = await load_shard(view, site, request, part, unheard)
+        reply = await load_shard(view, site, request, part, unheard, job=job)
     try:
         distance, tolerance = verdict_in(reply.addresses)
     except Malformed:
