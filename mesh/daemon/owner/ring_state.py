@@ -456,7 +456,7 @@ class RingSet(Lifecycle):
     def serving_sites(self) -> frozenset[str]:
         """The sites of the rings that serve now, with those of their standbys and mirrors."""
         plans = [ring.standbys.with_mirrors(ring.plan) for ring in self.rings if ring.is_ready and ring.plan]
-        return frozenset(each.site for plan in plans for each in (*plan.shards, *plan.standbys))
+        return frozenset(site for plan in plans for site in (*plan.sites, *(each.site for each in plan.standbys)))
 
     @property
     def held_bytes(self) -> dict[str, int]:
