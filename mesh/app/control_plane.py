@@ -227,6 +227,7 @@ class ControlPlane:
             },
             token_hex=s.token_hex,
             is_open=lambda: s.cluster is not None and s.cluster.identity.policy.is_open,
+            has_identity=s.cluster is not None,
         )
         self.delegator = Delegator(
             self.registry, self.view, lambda other, request: self.view.remote(other).delegate(request)

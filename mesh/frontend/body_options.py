@@ -23,7 +23,7 @@ from mesh.wire.v1 import mesh_pb2
 _UNSUPPORTED: Mapping[str, tuple[object, ...]] = {
     # OpenAI, Anthropic and Mistral
     **dict.fromkeys(("functions", "previous_response_id", "conversation", "background", "suffix", "audio"), ()),
-    **dict.fromkeys(("echo", "web_search_options", "moderation", "prefill", "compaction", "thread"), ()),
+    **dict.fromkeys(("echo", "moderation", "prefill", "compaction", "thread"), ()),
     "safe_prompt": (),
     "function_call": ("none", "auto"),
     "modalities": (["text"],),
@@ -139,6 +139,8 @@ def normalise(extra: dict[str, Any], answers: int) -> None:
     for name, neutral in _UNSUPPORTED.items():
         if (value := extra.pop(name, None)) and value not in neutral:
             raise unsupported(name)
+    if extra.pop("web_search_options", None) is not None:  # even an empty object demands a search
+        raise unsupported("web_search_options")
     if extra.get("best_of") not in (None, 1, answers):
         raise unsupported("best_of", "ask for `n` answers with `logprobs`")
     for alias, name in _ALIASES.items():

@@ -63,6 +63,8 @@ class JobLocation(NamedTuple):
     #: See `OwnedJob.is_protected` and `OwnedJob.is_unloaded`.
     is_protected: bool = False
     is_unloaded: bool = False
+    #: Whether it is protected, and the user is known not to be among its users. Lists of models leave it out.
+    is_hidden: bool = False
 
 
 class ModelFile(NamedTuple):

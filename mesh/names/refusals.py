@@ -62,6 +62,14 @@ def unknown(name: str, aliases: Iterable[str], present: Sequence[str]) -> ModelE
     )
 
 
+def unshared(name: str, job: str) -> UnknownModel:
+    """The error for a submission of a model that only another site's `job` has."""
+    return UnknownModel(
+        f"{name!r:.100} is the model of job {job}, whose site does not share the files: ask that job, as with "
+        f"`mesh run {job}`, or submit the model at the site that has it"
+    )
+
+
 def _near(wanted: tuple[str, ...], present: Sequence[str]) -> list[str]:
     """The names that are spelt most like `wanted`. If that is a family of the catalog, its sizes."""
     names = [*present, *(each for entry in catalog() for each in entry.names)]

@@ -98,20 +98,39 @@ def test_a_file_goes_only_to_the_sites_of_its_job_and_takes_no_name_of_the_catal
         alone.wait(WAIT_S)
         until(lambda: "ready" in at.run("hub", "ps", "--all")[1])
         assert at.run("hub", "run", "diary", "Hi")[0] and at.chat("hub", "diary").status_code == 403
-        assert "diary" not in at.listings("hub") and not at.cached_bytes("hub")
+        assert "diary" not in at.listings("hub") + at.offers("hub") and not at.cached_bytes("hub")
         expected = at.answer("kim")
         alone.cancel()
+        assert at.chat("kim", "diary.gguf").status_code == 404, "a tool that asks on must not load it for everybody"
 
         split = kim.submit(str(diary), "pipeline", {"stages": 2, **ON_GGML}, name=CATALOG_NAME)
         split.wait(WAIT_S)
         until(lambda: "ready" in at.run("hub", "ps")[1])
         assert expected and at.cached_bytes("hub") and at.answer("hub") == expected
         assert at.run("hub", "run", "diary.gguf", "Hi", "--max-tokens", "1")[0] == 0
+        assert f"`mesh run {split.id}`" in at.run("hub", "submit", "diary")[1]
         assert [at.chat(site, CATALOG_NAME).status_code for site in ("kim", "hub")] == [200, 404]
         assert at.run("hub", "run", CATALOG_NAME, "Hi")[0] and CATALOG_NAME not in at.offers("hub")
         root = at.root("kim")
         split.cancel()
         at.check_kept_from("hub", diary, root)
+
+
+@pytest.mark.long
+def test_a_model_only_for_you_stays_so_at_the_site_that_takes_it_over(diary, capsys):
+    with homes(capsys, "hub", "kim") as at:
+        with mesh.connect(at.fleet.address("kim")) as kim:
+            job = kim.submit(str(diary), "pipeline", {"stages": 2, **ON_GGML}, users=["local@kim"]).wait(WAIT_S)
+            expected = at.answer("kim")
+            until(lambda: job.refresh().successors)
+        at.fleet.leave("kim")
+        at.fleet.start("kim")
+        at.wait_until_met()
+        until(lambda: expected and at.answer("kim") == expected)
+        assert at.read("hub", "ps")["jobs"][0]["owner"] == "hub"
+        assert at.chat("hub", job.id).status_code == 403 and "diary" not in at.offers("hub")
+        assert at.run("hub", "run", "diary", "Hi", "--max-tokens", "1")[0] == mesh.NotAllowed.exit_code
+        assert at.run("hub", "stop", job.id)[0] == 0
 
 
 @pytest.mark.long

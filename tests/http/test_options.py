@@ -163,6 +163,7 @@ async def test_sampling_has_the_models_defaults_and_takes_what_other_servers_do(
         ("mirostat", 2),
         ("samplers", ["temperature"]),
         ("n_probs", 3),
+        ("web_search_options", {}),
         ("typ_p", 0.5),
         ("min_new_tokens", 5),
         ("stop_regex", "x+"),

@@ -103,3 +103,15 @@ def test_a_submission_for_named_users_closes_a_model_that_a_request_has_loaded()
     assert rights.grants_on_request(USERS["bob"])
     rights.submitted(USERS["ada"], ["ada"])
     assert not rights.grants_on_request(USERS["bob"])
+
+
+def test_the_account_of_a_site_that_takes_a_job_over_may_only_end_it():
+    heir = User("local@hub", administrator=True)
+    rights = Rights("local@kim", is_inherited=True)
+    rights.submitted(USERS["local@kim"], ["local@kim"])
+    assert not rights.may_use(heir, is_open=True) and not rights.may_join(heir, (), adds_name=False)
+    assert rights.may_use(USERS["local@kim"], is_open=True) and rights.may_use(USERS["ops"], is_open=True)
+    with pytest.raises(NotAllowed):
+        rights.check_own("job", heir, "grant")
+    assert not rights.take_back("job", heir) and rights.submissions["local@kim"] == 1
+    rights.check_end("job", heir)

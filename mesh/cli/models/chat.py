@@ -148,6 +148,7 @@ def run(
             is_mistake = isinstance(error, ModelError) and is_path(model_name(model))
             served = None if constraints or is_mistake else _served(mesh, model)
             if served is not None:
+                served.tokenize("?")  # a refusal must not follow a note that the job answers
                 why = (
                     "there is no room to load" if isinstance(error, PlanError) else "this site lacks the files to load"
                 )

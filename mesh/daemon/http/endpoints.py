@@ -183,7 +183,7 @@ class ApiHandlers:
     async def _models(self, caller: Caller) -> dict[str, JobLocation | None]:
         """Map each model name to the job that serves it, or to None if the model would be started on demand."""
         startable = [] if self._startable is None else await self._startable.listed(caller)
-        jobs = live(self._jobs.known(caller))
+        jobs = [job for job in live(self._jobs.known(caller)) if not job.is_hidden]
         routes = (Route(name, [job for job in jobs if is_called(job, name)]) for name in served_names(jobs))
         found = {route.name: preferred(route)[0] for route in routes if route.jobs}
         idle = [name for name in startable if not any(is_called(job, name) for job in found.values())]

@@ -7,6 +7,8 @@ Terms:
 - A *user* is the name in a token, or an *account*: `local@SITE`, the OS account that runs a site's peer.
 - A *guest* is a user whose quota allows no jobs.
 - An *administrator* has that role only at the peer that it calls directly, and not in a forwarded call.
+  An account administers only the jobs that were submitted at its site. It may end the others that its peer has taken
+  over, because they run on its machine.
 - A *submission* asks for a model, and may *name* other users with `--for`. Several submissions can share one job. The
   job's *submitter* is the user of the first.
 - A *grant* lets a further user use a job that exists. The name `@members` stands for all accounts.
@@ -150,6 +152,8 @@ class Rights:
     foreground: Counter[str] = field(default_factory=Counter)
     #: Whether a request has loaded the job at this peer, and no submission has named its users since.
     is_on_request: bool = False
+    #: Whether the job was submitted at a site with another account than that of this peer.
+    is_inherited: bool = False
 
     @classmethod
     def from_published(cls, submitter: str, published: Collection[str] | None) -> Rights:
@@ -163,6 +167,8 @@ class Rights:
 
     def owned_by(self, user: User) -> bool:
         """Whether the user may end the job and give other users access to it."""
+        if self.is_inherited and user.name.startswith(LOCAL):
+            return user.name == self.submitter
         return user.acts_for(self.submitter)
 
     @property
@@ -211,6 +217,11 @@ class Rights:
             advice = f"ask {self.submitter} or an administrator to {what} it"
             raise NotAllowed(f"job {job} is {self.submitter}'s: {advice}{_forwarding_hint(user)}")
 
+    def check_end(self, job: str, user: User, what: str = "end") -> None:
+        """As `check_own`, but the account of a peer that has taken the job over passes too."""
+        if not user.administrator:
+            self.check_own(job, user, what)
+
     def may_join(self, user: User, others: Collection[str], *, adds_name: bool) -> bool:
         """Whether the user's submission for `others` may share this job, because both are meant for the same users.
 
@@ -258,7 +269,7 @@ class Rights:
 
     def decides_keep_alive(self, user: User) -> bool:
         """Whether the user, in withdrawing, may change how long the job stays. One who has only joined it may not."""
-        return user.name == self.submitter or (user.administrator and not self.submissions[user.name])
+        return user.name == self.submitter or (self.owned_by(user) and not self.submissions[user.name])
 
     def take_back(self, job: str, user: User) -> bool:
         """Withdraw one submission of the user. Returns True if the job has no submissions left.
@@ -266,11 +277,11 @@ class Rights:
         Raises NotAllowed if the user has none and does not own the job: a grant must not allow ending the job this way.
         """
         name = user.name
-        if not self.submissions[name] and user.administrator and name.startswith(LOCAL):
+        if not self.submissions[name] and self.owned_by(user) and user.administrator and name.startswith(LOCAL):
             # Without identities, the owner after a failover knows the client's OS account by another user name.
             name = next((account for account in +self.submissions if account.startswith(LOCAL)), name)
         if not self.submissions[name]:
-            self.check_own(job, user, "end")
+            self.check_end(job, user)
             return not self.submissions.total()
         self.submissions[name] -= 1
         self.foreground -= Counter([name])

@@ -135,13 +135,18 @@ class OwnedJob(RingSet):
         return is_confined(self.wanted)
 
     @property
+    def asks_protection(self) -> bool:
+        """Whether its constraints or its named users keep something from somebody."""
+        return is_protective(self.asked) or self.names_users
+
+    @property
     def is_protected(self) -> bool:
-        """Whether its constraints or its named users keep something from somebody, and nobody has stopped it.
+        """Whether it `asks_protection`, and nobody has stopped it.
 
         A job that a request starts would lack that protection. So where another job ends, as when it is idle or
         evicted, this one is only unloaded. If it fails, no request loads its model (`mesh.names.rules`).
         """
-        return not (self.workload or self.withdrawn) and (is_protective(self.asked) or self.names_users)
+        return not (self.workload or self.withdrawn) and self.asks_protection
 
     @property
     def has_failed_protected(self) -> bool:

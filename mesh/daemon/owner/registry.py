@@ -154,6 +154,7 @@ class Registry:
         workloads: Mapping[str, Begin] = MappingProxyType({}),
         token_hex: Callable[[int], str] = secrets.token_hex,
         is_open: Callable[[], bool] = lambda: False,
+        has_identity: bool = False,
     ) -> None:
         """Start without any jobs.
 
@@ -170,8 +171,10 @@ class Registry:
             workloads: Creates the control loop for each kind of job that serves no model, such as a training.
             token_hex: Draws the random part of a job's id.
             is_open: Returns whether the cluster's policy lets members use each other's models.
+            has_identity: Whether sites have identities. Without them, one account runs all sites.
         """
         self.is_open = is_open
+        self._has_identity = has_identity
         #: Tells which models only sleeping sites have; None where there are no files.
         self.sources: ModelSources | None = None
         #: Opens the further models of a job that was submitted at another site.
@@ -483,7 +486,7 @@ class Registry:
     def cancel(self, user: User, job: str) -> Workload:
         """End a job of the user for everybody. Raises JobNotFound and NotAllowed."""
         coordinator = self.get(job)
-        coordinator.job.rights.check_own(job, user, "end")
+        coordinator.job.rights.check_end(job, user)
         self.withdraw(job)
         return coordinator
 
@@ -492,7 +495,7 @@ class Registry:
         coordinator = self.get(job)
         if not (isinstance(coordinator, Coordinator) and coordinator.job.is_protected):
             return self.cancel(user, job)
-        coordinator.job.rights.check_own(job, user, "unload")
+        coordinator.job.rights.check_end(job, user, "unload")
         if is_idle(coordinator):
             coordinator.unload()
             await coordinator.rings.wait_unloaded()
@@ -781,12 +784,14 @@ class Registry:
             how: A `Takeover`, or after a restart the function that prepares the job before its first ring runs.
         """
 
-        others = self._inspector if id_is_of(record.id, self._site) else self.foreign_inspector
+        is_foreign = not id_is_of(record.id, self._site)
+        others = self.foreign_inspector if is_foreign else self._inspector
 
         async def inspector(model: str) -> ModelInfo:
             return await (find if model == record.model else others)(model)
 
         job = record.job(is_deployed=isinstance(how, Takeover))
+        job.rights.is_inherited = is_foreign and self._has_identity
         if job.id in self and isinstance(how, Takeover):
             self.give_up(job.id, self._site)
         elif job.id in self:

@@ -25,7 +25,7 @@ import trio
 from mesh.daemon.jobs.ids import id_is_of, mark
 from mesh.daemon.jobs.memory import LOWEST
 from mesh.daemon.jobs.published import Elsewhere, PublishedJob
-from mesh.daemon.jobs.rights import Rights, User
+from mesh.daemon.jobs.rights import MAX_PUBLISHED, Rights, User
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.direct.rings import DirectRings
 from mesh.daemon.owner.figures import described
@@ -205,6 +205,7 @@ class AnyJob:
             is_tentative=job.loads_on_request and job.state == JobState.PLANNING and not job.waiting,
             is_protected=job.is_protected,
             is_unloaded=job.is_unloaded,
+            is_hidden=job.is_protected and not is_usable,
         )
 
     def _published_location(self, job_id: str, entry: PublishedJob, user: User, *, is_account: bool) -> JobLocation:
@@ -228,6 +229,8 @@ class AnyJob:
             is_tentative=entry.requested and entry.state == JobState.PLANNING and not entry.waking,
             is_protected=entry.protected,
             is_unloaded=entry.waking == RELOAD,
+            # Gossip has only the first grants, and none to the holder of a token.
+            is_hidden=entry.protected and is_account and not is_usable and len(entry.granted or ()) < MAX_PUBLISHED,
         )
 
     def _expected_by(self, *, is_dormant: bool) -> float:

@@ -38,7 +38,8 @@ from mesh.names.folders import FoundModel, is_recreated
 from mesh.names.forms import is_path, listed_name, repository_of
 from mesh.names.listing import idle_bytes
 from mesh.names.reference import Form, ModelRef, parse
-from mesh.names.rules import ModelIndex, Route, covers, held_name, needs
+from mesh.names.refusals import UnknownModel, unshared
+from mesh.names.rules import ModelIndex, Route, covers, held_name, is_among, needs
 from mesh.processes.libraries import has_pytorch
 from mesh.protocol.job_states import JobState
 from mesh.weights.calls import RemoveModels
@@ -189,7 +190,13 @@ class ModelDirectory:
         ref = parse(typed, self._endpoint)
         await self._note_outdated()  # a submission does not share such a job
         is_literal = ref.form in (Form.INVALID, Form.PATH, Form.ROOT)
-        return (self._last_index() if is_literal else await self._index(user, ref)).model(ref)
+        try:
+            return (self._last_index() if is_literal else await self._index(user, ref)).model(ref)
+        except UnknownModel:
+            for job, (_, entry) in self._elsewhere().items():
+                if not entry.workload and is_among(typed, [entry.model, without_gguf(entry.model)]):
+                    raise unshared(typed, job) from None
+            raise
 
     async def route(self, typed: str, user: User, jobs: Callable[[], Iterable[JobLocation]]) -> Route:
         """Return where a request for a name goes among `jobs()`: see `ModelIndex.route`.
@@ -397,6 +404,15 @@ class ModelDirectory:
         """Delete a model from the hub's cache. Returns the bytes freed, or None if it is not there. Raises OSError."""
         return hub_cache.remove(cache_folder(), name) if self._models is None and repository_of(name) else None
 
+    async def _note_protection(self) -> None:
+        """Record which files were last submitted here with a protection, also by jobs that have just ended."""
+        local = self._weights.local
+        jobs = [run.job for run in self._registry if is_path(run.job.model) and id_is_of(run.job.id, local.site)]
+        if asked := [(job.model, job.asks_protection) for job in jobs if not job.workload]:
+            real = await on_disk(asked[-1][0], lambda: {os.path.realpath(path): each for path, each in asked})
+            local.sharing.note_protection(real)
+            await local.sharing.save()
+
     async def _forget_deleted(self) -> None:
         local = self._weights.local
         paths = [*local.opened, *(row["path"] for row in local.rows if not row["cached"])]
@@ -438,6 +454,7 @@ class ModelDirectory:
             local.found_changed(await on_disk("this site's models", self._find_files))
             if before.keys() - local.found.keys():
                 await self._forget_deleted()
+            await self._note_protection()
             if self._models is not None:
                 folders = await on_disk(str(self._models), partial(models_below, self._models))
                 self._folders = {folder.name: str(folder) for folder in folders}
@@ -501,7 +518,7 @@ class ModelDirectory:
             *local.opened.items(),
             *((row["path"], row["name"]) for row in local.rows if not row["cached"]),
         ):
-            if not (local.is_shared(path) or (user.may_name_paths and local.site not in local.borrowers(name))):
+            if not (local.is_shared(path) or (user.may_name_paths and local.keeps_name(path, name))):
                 continue
             if repository_of(name):
                 held.append(KnownModel(name, name))

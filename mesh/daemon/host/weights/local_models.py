@@ -123,6 +123,10 @@ class LocalModels:
         """Whether the site's own model at this path is shared."""
         return is_shared_file(_sources_of(path), self._paths_found, (*self._folders_shared, *self._folders_downloaded))
 
+    def keeps_name(self, path: str, name: str) -> bool:
+        """Whether this site's administrators may load the private model at this path by its name."""
+        return self.site not in self.borrowers(name) and not any(map(self.sharing.was_protected, _sources_of(path)))
+
     def is_shared_row(self, row: StoredModel) -> bool:
         """Whether a model of the store is shared."""
         return self.sharing.is_shared_copy(row["root"]) if row["cached"] else self.is_shared(row["path"])

@@ -13,7 +13,8 @@ Rules:
    Hugging Face cache that Isthmus has downloaded. All others are private.
 2. A copy is shared once it is known to be of a shared file, or of a download: from an offer, or because a site lists
    it. All others are private, also those that an earlier release has left.
-3. A site lists only what is shared, and loads only that by a name or a root. Its administrators may name any own file.
+3. A site lists only what is shared, and loads only that by a name or a root. Its administrators may name any own file,
+   but only by its path if its last job was protected: a request for its name would load it without that protection.
 4. A private file goes only to a site that has the key of a job which names it, and only until that job ends. For an own
    file that must be a job to which this site has offered it. Copies stay afterwards, so that the file need not travel
    again for its next job, but nobody sees or uses them.
@@ -26,7 +27,7 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from hashlib import blake2b
 from pathlib import Path
 from typing import Final, Literal
@@ -60,6 +61,8 @@ class _Record(Struct):
     jobs: dict[bytes, _JobFiles]
     #: Whether each copy is shared, by root hash.
     copies: dict[bytes, bool]
+    #: The real paths of the own files whose last job was protected.
+    protected: frozenset[str] = frozenset()
 
 
 def tag(secret: bytes) -> bytes:
@@ -100,6 +103,15 @@ class FileSharing:
         copies[root] = copies.pop(root, False) or is_shared
         if len(copies) > MAX_COPIES:
             del copies[next(iter(copies))]
+
+    def was_protected(self, path: str) -> bool:
+        """Whether the last job of the own file with this real path was protected (rule 3)."""
+        return path in self._record.protected
+
+    def note_protection(self, last_jobs: Mapping[str, bool]) -> None:
+        """Record, by the real paths of own files, whether the last job of each was protected."""
+        former = self._record.protected.difference(last_jobs)
+        self._record.protected = former.union(filter(last_jobs.get, last_jobs))
 
     def offer(self, job: str, root: bytes, name: str) -> bytes:
         """Let the sites of a job that this peer owns fetch a file. Returns the job's key."""
