@@ -30,7 +30,7 @@ ADAPTER = "adapter"
 class TrainingAssignment:
     """The program, data and options that one site's worker needs for a training.
 
-    The site's peer fills in `model`, `device`, `threads` and `folder`.
+    The site's peer fills in `model`, `device`, `threads`, `folder` and `with_token`.
     """
 
     job: str
@@ -66,6 +66,8 @@ class TrainingAssignment:
     threads: int = 0
     #: The folder for checkpoints.
     folder: str = ""
+    #: Whether the program may use the site's token for Hugging Face.
+    with_token: bool = False
     #: Whether a stage of a pipeline reports the digest of its site's data, which has to be the same at all sites.
     compares_data: bool = False
     #: For a stage of a pipeline: its `mesh.training.pipeline.position.StagePosition` as a document.

@@ -7,12 +7,14 @@ import msgpack
 import numpy as np
 import pytest
 
+from mesh.daemon.jobs.ids import new_id
 from mesh.devices.local import LocalDevice
 from mesh.errors import NotAllowed, RequestError
 from mesh.training import checkpoint
 from mesh.training.access import checkpoint_to_continue
 from mesh.training.daemon.policy import Trainings
 from mesh.training.daemon.programs import with_program
+from mesh.training.learning.program import texts_of
 from mesh.training.part import TrainingAssignment
 from mesh.wire.v1 import peer_pb2
 from topology.snapshot import Device
@@ -36,6 +38,20 @@ def test_the_site_says_who_it_is_and_where_checkpoints_lie():
     part = read("on")
     assert (part.job, part.epoch, part.site, part.folder) == ("owner/j", (2, "owner"), "here", "/data/training")
     assert (part.device, part.threads, part.program) == ("cpu", 3, "x = 1")
+
+
+@pytest.mark.parametrize(("submitted_at", "found"), [("here", ["hf_variable", "hf_file"]), ("hub", [None, None])])
+def test_a_program_gets_the_sites_token_only_if_it_was_submitted_there(tmp_path, monkeypatch, submitted_at, found):
+    (tmp_path / "token").write_text("hf_file")
+    monkeypatch.setenv("HF_TOKEN", "hf_variable")
+    monkeypatch.setenv("HF_TOKEN_PATH", str(tmp_path / "token"))
+    monkeypatch.setattr("huggingface_hub.constants.HF_TOKEN_PATH", str(tmp_path / "token"))
+    source = (
+        "import os, huggingface_hub as hub\n"
+        "def make(): return hub.get_token(), os.environ.update(HF_TOKEN='') or hub.get_token()"
+    )
+    part = read("on", training=new_id(submitted_at, lambda size: "00" * size), with_token=True)
+    assert list(texts_of(replace(part, program=source, folder=""))) == found
 
 
 @pytest.mark.parametrize(("policy", "trusted"), [("off", True), ("off", False), ("trusted", False)])

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from mesh.common.codec import decode
+from mesh.daemon.jobs.ids import id_is_of
 from mesh.daemon.jobs.rights import User
 from mesh.devices.local import LocalDevice
 from mesh.errors import NotAllowed, RequestError
@@ -58,7 +59,9 @@ class Trainings:
         here = replace(part, device=local.torch_device, threads=local.threads, folder=str(self.folder))
         user = User(part.user, part.administrator)
         administrator = user.administers(self.site) if self.has_identity else user.administrator
-        return replace(here, program=program, model="", administrator=administrator)
+        # A member could forge the id, but its program could also read the token from the peer's account.
+        with_token = id_is_of(part.training, self.site)
+        return replace(here, program=program, model="", administrator=administrator, with_token=with_token)
 
 
 def folder_of(folder: Path, training: str) -> Path:

@@ -6,6 +6,7 @@ import ast
 import hashlib
 import inspect
 import linecache
+import os
 import re
 import sys
 import traceback
@@ -74,8 +75,19 @@ def _run(part: TrainingAssignment) -> Any:
     """Call the program's function with the site's data, or read the file `data` if there is no function."""
     if part.function:
         _make_importable(part)
+        if not part.with_token:
+            _log_out_of_hub()
     function = load(part.program, part.name, part.function) if part.function else examples.read
     return _called(function, part.name, part.data)
+
+
+def _log_out_of_hub() -> None:
+    """Keep the site's token from the Hugging Face libraries, in this process and in those that it starts."""
+    from huggingface_hub import constants
+
+    for variable in ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"):
+        os.environ.pop(variable, None)
+    os.environ["HF_TOKEN_PATH"] = constants.HF_TOKEN_PATH = os.devnull
 
 
 def _setup(part: TrainingAssignment, made: tuple[Any, ...], found: list[Any]) -> Setup:
