@@ -41,7 +41,8 @@ class Jobs(RuleBasedStateMachine):
 
     @rule(user=users, others=names)
     def submit(self, user, others):
-        joined = next((job for job in self.jobs if job[0].may_join(USERS[user], others, adds_name=False)), None)
+        asked = {"user": USERS[user], "others": others, "adds_name": False, "is_open": True}
+        joined = next((job for job in self.jobs if job[0].may_join(**asked)), None)
         if joined is None:
             self.jobs.append((Rights(user), Model(user)))
         rights, model = joined or self.jobs[-1]
@@ -55,7 +56,7 @@ class Jobs(RuleBasedStateMachine):
             assert model.users(True) == model.users(False) == people({user, "ops", *others})
         else:
             assert model.users(True) >= (ACCOUNTS if user in ACCOUNTS else {user})
-        assert rights.may_join(USERS[user], others, adds_name=False), "the same command starts no second copy"
+        assert rights.may_join(**asked), "the same command starts no second copy"
 
     @precondition(lambda self: self.jobs)
     @rule(which=st.integers(0, 9), others=names)
@@ -93,7 +94,7 @@ def test_rights_follow_from_submissions_grants_and_policy_in_any_order():
 
 
 def test_the_model_finds_a_submission_that_joins_any_job_of_its_user(monkeypatch):
-    monkeypatch.setattr(Rights, "may_join", lambda self, user, others, adds_name: self.may_use(user, is_open=False))
+    monkeypatch.setattr(Rights, "may_join", lambda self, user, **_: self.may_use(user, is_open=False))
     finds_a_bug(Jobs)
 
 
@@ -109,9 +110,17 @@ def test_the_account_of_a_site_that_takes_a_job_over_may_only_end_it():
     heir = User("local@hub", administrator=True)
     rights = Rights("local@kim", is_inherited=True)
     rights.submitted(USERS["local@kim"], ["local@kim"])
-    assert not rights.may_use(heir, is_open=True) and not rights.may_join(heir, (), adds_name=False)
+    assert not rights.may_use(heir, is_open=True) and not rights.may_join(heir, (), adds_name=False, is_open=True)
     assert rights.may_use(USERS["local@kim"], is_open=True) and rights.may_use(USERS["ops"], is_open=True)
     with pytest.raises(NotAllowed):
         rights.check_own("job", heir, "grant")
     assert not rights.take_back("job", heir) and rights.submissions["local@kim"] == 1
     rights.check_end("job", heir)
+
+
+@pytest.mark.parametrize("is_open", [True, False])
+def test_the_account_of_a_site_that_takes_a_job_over_joins_it_only_in_an_open_cluster(is_open):
+    rights = Rights("local@kim", is_inherited=True)
+    rights.submitted(USERS["local@kim"])
+    assert rights.may_join(User("local@hub", administrator=True), (), adds_name=False, is_open=is_open) == is_open
+    assert not rights.may_join(User("local@hub"), (), adds_name=False, is_open=is_open)

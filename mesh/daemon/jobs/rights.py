@@ -29,7 +29,7 @@ Rules:
    and takes its memory twice.
    - A submission that names nobody joins only a job that its user could use even in a closed cluster, because the
      policy may change. If the user is an account, the job must also be one that all accounts may use in an open
-     cluster.
+     cluster. The account of a peer that has taken a job over joins it while the policy lets that account use it.
    - A submission that names users joins only a job that its user may grant. If the job has named users, they must be
      the same. If it has not, it must be the user's own job, and the names must cover all who may use it in an open
      cluster.
@@ -222,13 +222,15 @@ class Rights:
         if not user.administrator:
             self.check_own(job, user, what)
 
-    def may_join(self, user: User, others: Collection[str], *, adds_name: bool) -> bool:
+    def may_join(self, user: User, others: Collection[str], *, adds_name: bool, is_open: bool) -> bool:
         """Whether the user's submission for `others` may share this job, because both are meant for the same users.
 
-        This is rule 3. `adds_name` says whether the submission gives the model a further name.
+        This is rule 3. `adds_name` says whether the submission gives the model a further name, and `is_open` is the
+        cluster's policy.
         """
         changes_job = bool(others) or adds_name
-        has_right = self.owned_by(user) if changes_job else self.may_use(user, is_open=False)
+        counts_policy = is_open and user.administrator  # an administrator who does not own the job has inherited it
+        has_right = self.owned_by(user) if changes_job else self.may_use(user, is_open=counts_policy)
         if not has_right:
             return False
         is_for_members = self.is_for_members(is_open=True)

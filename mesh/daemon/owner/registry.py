@@ -112,9 +112,9 @@ class _Submission:
     name: str
     index: str
 
-    def may_join(self, job: OwnedJob) -> bool:
-        """Whether the job's rights let this user join it."""
-        return job.rights.may_join(user=self.user, others=self.others, adds_name=bool(self.name))
+    def may_join(self, job: OwnedJob, *, is_open: bool) -> bool:
+        """Whether the job's rights let this user join it. `is_open` is the cluster's policy."""
+        return job.rights.may_join(user=self.user, others=self.others, adds_name=bool(self.name), is_open=is_open)
 
     def matches(self, job: OwnedJob) -> bool:
         """Whether the job has the requested plan, strategy and constraints, apart from those that joining changes."""
@@ -267,7 +267,8 @@ class Registry:
     ) -> bool:
         """Return whether a submission can join a job, after growing the job's context if it asks for a longer one."""
         job = coordinator.job
-        if not (coordinator.may_be_shared and submission.may_join(job) and submission.matches(job)):
+        may_join = coordinator.may_be_shared and submission.may_join(job, is_open=self.is_open())
+        if not (may_join and submission.matches(job)):
             return False
         longer_context = submission.longer_context(job)
         if not await self._serves_same_files(coordinator, submission.model, submission.constraints.adapters):
@@ -280,7 +281,7 @@ class Registry:
             if not has_room:
                 return False
         # The job may have ended, or its rights may have changed, during the waits above.
-        return submission.may_join(job) and coordinator.may_be_shared and not self._closing
+        return submission.may_join(job, is_open=self.is_open()) and coordinator.may_be_shared and not self._closing
 
     def _join(self, job: OwnedJob, submission: _Submission) -> None:
         """Make a submission one of those that hold a job, and apply its name and its constraints."""
