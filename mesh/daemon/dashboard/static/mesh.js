@@ -1,5 +1,5 @@
 // The mesh: sites on a map or as far apart as their round trips, their devices, and every measured link.
-import { html, useEffect, useMemo, useRef, useState } from "/page/vendor/htm-preact.js";
+import { html, useEffect, useLayoutEffect, useMemo, useRef, useState } from "/page/vendor/htm-preact.js";
 import { distances, fit, place, rttOf } from "/page/graph.js";
 import { HIGH, labels } from "/page/labels.js";
 import { Pause, useRights } from "/page/site.js";
@@ -53,9 +53,11 @@ function Graph({ sites, links, ring, chosen, choose }) {
   const former = useRef(new Map());
   const frame = useRef(null);
   const [width, setWidth] = useState(480);
-  useEffect(() => {
+  useLayoutEffect(() => {
     // While a window changes its size, the frame may be narrower than the margins.
-    const size = new ResizeObserver(([entry]) => setWidth(Math.max(3 * MARGIN, Math.round(entry.contentRect.width))));
+    const measure = () => setWidth(Math.max(3 * MARGIN, frame.current.clientWidth));
+    measure(); // before the first paint, or the picture would stick out of a phone's screen for a moment
+    const size = new ResizeObserver(measure);
     size.observe(frame.current);
     return () => size.disconnect();
   }, []);
