@@ -15,10 +15,10 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 import mesh
 from simulations.processes import Fleet, wait_converged
 from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, NO_PROBES, running, site
-from tests.support.e2e.small import write_model
+from tests.support.e2e.small import tensors, write_model
 
 CHAT = [{"role": "user", "content": "Why is the sky blue?"}]
-NAME, LENGTH = "SmolLM2-135M-Instruct", 12
+NAME, LENGTH = "Parrot-135M-Instruct", 12
 #: More than the characters of the longest call that the schema allows.
 CALL_TOKENS = 128
 #: How long a model that a request started may be idle.
@@ -32,8 +32,9 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def parrot(model, tmp_path_factory):
-    """The real model's name and tokenizer with a few random weights: test_main_job.py has its words over these APIs."""
-    return write_model(tmp_path_factory.mktemp("served") / NAME, model)
+    """The real model's tokenizer with a few random weights: test_main_job.py has its words over these APIs."""
+    # With the weights of `tiny`, its protected job would answer for that model too.
+    return write_model(tmp_path_factory.mktemp("served") / NAME, model, weights=tensors(seed=8))
 
 
 @pytest.fixture(scope="module", name="fleet")
@@ -116,7 +117,9 @@ def test_log_probabilities_of_a_prompt_are_those_of_transformers(client, parrot)
 
 
 def test_mistakes_are_the_errors_that_clients_know(client):
-    with pytest.raises(NotFoundError, match=f"name one of .*{NAME}"):
+    with pytest.raises(NotFoundError, match=f"known are .*{NAME}"):
+        client.chat.completions.create(model="Parrot", messages=CHAT)
+    with pytest.raises(NotFoundError, match=r"name one of .*smollm2:135m"):
         client.chat.completions.create(model="SmolLM2", messages=CHAT)
     with pytest.raises(BadRequestError, match="temperature") as refused:
         client.chat.completions.create(model=NAME, messages=CHAT, temperature=1e9)

@@ -473,6 +473,7 @@ def test_the_description_names_every_option_of_every_body():
         "dimensions",
         "images",
         "penalty_window",
+        "uncached",
     }
     assert known <= {name for name, schema in options["properties"].items() if schema.get("description")}
     forms = bodies["/tokenize"]["content"]["application/json"]["schema"]["anyOf"]

@@ -202,6 +202,10 @@ class FakePeer(mesh_pb2_grpc.MeshServicer):
         if request.follow:
             self._until_dropped(context)
 
+    def Tokenize(self, request: pb.GenerateRequest, context: grpc.ServicerContext) -> pb.Tokenized:
+        self._known(request.job, context)
+        return pb.Tokenized(token_ids=[0])
+
     def Generate(self, request: pb.GenerateRequest, context: grpc.ServicerContext) -> Iterator[pb.GenerateEvent]:
         self.generated.append(request)
         model = self._known(request.job, context).model

@@ -50,9 +50,9 @@ COMMAND_S = 60.0
 MARGIN = 1e-3
 
 
-def tensors():
+def tensors(seed=7):
     """Random weights by the names transformers gives them."""
-    random = numpy.random.default_rng(7)
+    random = numpy.random.default_rng(seed)
 
     def matrix(rows, columns):
         return (random.standard_normal((rows, columns)) * 0.3).astype(numpy.float32)
