@@ -77,17 +77,13 @@ def test_a_job_with_two_rings_answers_through_a_rolling_upgrade(tiny, order):
                     answers.append(job.generate(prompt, **options).token_ids)
                 return answers
 
-            def redundancy(upgraded):
-                status, rings = job.refresh(), ring_sites(job)
-                if status.owner in upgraded:
-                    return {"rings": len(set(rings)), "has its successors": len(status.successors) == 2}
-                # Release 0.5 may keep both rings at one site, and may overlook a site that returns from a drain.
-                return {"rings": len(rings), "has its successors": bool(status.successors)}
+            def redundancy():
+                return {"rings": len(set(ring_sites(job))), "successors": len(job.refresh().successors)}
 
             answers = threads.submit(keep_asking)
             try:
-                for index, site in enumerate(order):
-                    until_answer({"rings": 2, "has its successors": True}, partial(redundancy, order[:index]))
+                for site in order:
+                    until_answer({"rings": 2, "successors": 2}, redundancy)
                     fleet.leave(site)
                     until(lambda site=site: job.refresh().state == "ready" and job.refresh().owner != site)
                     fleet.upgrade(site)

@@ -113,6 +113,6 @@ def test_a_successor_without_the_program_goes_on_and_its_account_cannot_publish(
     assert next(each for each in job.watch(WAIT_S) if each.report["round"] > later).failure is None
     assert not list(Path(fleet.data_dir("hub")).glob(f"training/{job.id}/*"))
     if taken.owner == "hub":
-        with mesh.Mesh(fleet.address("hub")) as hub, pytest.raises(mesh.ModelError, match="that is yours"):
+        with mesh.Mesh(fleet.address("hub")) as hub, pytest.raises(mesh.NotAllowed, match="is alice's"):
             Training(hub, taken).publish("taken")
     job.cancel()

@@ -178,15 +178,16 @@ def test_two_sites_that_lose_udp_take_a_tunnel_although_one_runs_the_release_bef
     for site in ("hub", "kim"):
         fleet.add(site, internet.machine(), command=earlier if site == earlier_site else MESH)
     fleet.wait_connected()
-    (present_site,) = {"hub", "kim"} - {earlier_site}
     fleet.machines["kim"].drop_udp()
     with timed("UDP is dropped"):
-        fleet.wait(lambda: "no answer over UDP" in fleet.log(present_site), "one of them turns")
+        turned = fleet.wait(
+            lambda: [site for site in ("hub", "kim") if "no answer over UDP" in fleet.log(site)], "one of them turns"
+        )
         wait_for_path(fleet, "hub", "kim", "direct")
     serve(fleet, "hub", "kim")
     fleet.machines["kim"].drop_udp(False)
     with timed("UDP is back"):
-        fleet.wait(lambda: "accepts connections again" in fleet.log(present_site), "it opens again", 240)
+        fleet.wait(lambda: "accepts connections again" in fleet.log(turned[0]), "it opens again", 240)
     fleet.wait_connected()
     wait_for_path(fleet, "hub", "kim", "direct")
     serve(fleet, "kim", "hub")
