@@ -21,6 +21,8 @@ from topology.snapshot import Snapshot
 
 #: The first protocol whose peers know trust marks.
 MARKS_PROTOCOL: Final = 4
+#: The first protocol whose peers keep a private file to themselves.
+_PRIVATE_PROTOCOL: Final = 6
 #: What an owner of 0.3 names where it only asks for files, does not know a site's release yet, or moves layers out of a
 #: ring with a site of 0.2. Its frames are a subset of the next protocol's.
 _FALLBACK_PROTOCOL: Final = 2
@@ -38,6 +40,12 @@ def releases(published: Mapping[str, Any], loads: Mapping[str, Any]) -> dict[str
 def without_marks(snapshot: Snapshot, release: Callable[[str], Release]) -> set[str]:
     """The sites of 0.3 and before, to which every site counts as trusted."""
     return {site.name for site in snapshot.sites if release(site.name).newest < MARKS_PROTOCOL}
+
+
+def sharing_all_files(snapshot: Snapshot, release: Callable[[str], Release]) -> set[str]:
+    """The sites that are known to run 0.6 or before. They would share their copy of a private file, and so get none."""
+    told = {site.name: each for site in snapshot.sites if (each := release(site.name)) != UNVERSIONED}
+    return {site for site, each in told.items() if each.newest < _PRIVATE_PROTOCOL}
 
 
 def plan_indices(plan: Plan) -> tuple[str, ...]:

@@ -9,6 +9,7 @@ mesh: `view.release(site).speaks(4)`. docs/contributing.md has the rules for cha
     3         0.3.0          keeps prefixes on disk
     4         0.4.0          counts penalties in a window; knows trust marks
     5         0.6.0          keeps prefixes from epoch to epoch; mirrors a ring with stages of any shape
+    6         0.7.0          fetches a private file with its job's key, and keeps the copy to itself
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from typing import Any, Final, NamedTuple
 
 VERSION = "0.7.0"
 #: The newest protocol of this release, and the oldest that it still speaks: at most that of the release before.
-PROTOCOL: Final = 5
+PROTOCOL: Final = 6
 OLDEST_PROTOCOL: Final = 3
 #: The key of the gossip entry in which a peer publishes its `Release`.
 RELEASE_KEY: Final = "release"

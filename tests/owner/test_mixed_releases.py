@@ -23,6 +23,13 @@ async def test_a_plan_says_which_site_is_left_out_for_its_release(tmp_path, auto
         assert "d is left out: both versions" in world.coordinator.job.plan.why
 
 
+async def test_a_private_file_is_not_planned_at_a_site_that_would_share_it(tmp_path, autojump_clock):
+    async with running(tmp_path, memory_bytes=ALL_NEEDED) as world:
+        world.releases, world.is_private = {"c": Release("0.6.0", 3, 5)}, True
+        with pytest.raises(MeshError, match=r"no feasible plan.*; c is left out: its release cannot keep the file"):
+            await tokens_of(world, request(1))
+
+
 async def test_a_refusal_says_which_site_is_left_out_for_its_release(tmp_path, autojump_clock):
     async with running(tmp_path, names=("a",), memory_bytes=1000) as world:
         world.left_out = {"d": "both versions"}

@@ -294,6 +294,7 @@ class World:
         #: The sites that run another release than this one.
         self.releases = {}
         self.left_out = {}
+        self.is_private = False
         nursery.start_soon(self._heartbeats)
 
     def snapshot(self):
@@ -399,7 +400,7 @@ class World:
         await trio.sleep(0.01)
         if self.inspector_error:
             raise self.inspector_error
-        return ModelInfo(SPEC, self.tokenizer, frozenset({7}))
+        return ModelInfo(SPEC, self.tokenizer, frozenset({7}), is_private=self.is_private)
 
     async def _heartbeats(self):
         while True:
