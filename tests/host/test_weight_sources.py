@@ -1,5 +1,6 @@
 """Which sites a fetch asks, and where spare bytes may travel."""
 
+import tracemalloc
 from functools import partial
 from types import SimpleNamespace
 
@@ -17,8 +18,8 @@ from tests.support.host.site_weights import ROOT, FakeStore
 from tests.support.weights.weight_models import assignment
 
 
-async def asked_within(seconds, layers, *, alive=lambda site: True, answers_s=0.0):
-    """The times at which a fetch of four layers asks each site. `layers` has the run that each holds."""
+async def asked_within(seconds, layers, *, alive=lambda site: True, answers_s=0.0, end=4):
+    """The times at which a fetch of `end` layers asks each site. `layers` has the run that each holds."""
     asked = {}
 
     async def call(request, deadline_s, on_event):
@@ -34,7 +35,7 @@ async def asked_within(seconds, layers, *, alive=lambda site: True, answers_s=0.
     fetches = Fetches("here", SimpleNamespace(call=call), SimpleNamespace(get=get), held=lambda: held)
     fetches.attach(SimpleNamespace(alive=alive, recent=lambda: SimpleNamespace(links=())), None)
     with trio.move_on_after(seconds):
-        async with fetches.fetched(ROOT, "m", Assignment.from_dict(assignment(0, 4)), list(layers), unheard):
+        async with fetches.fetched(ROOT, "m", Assignment.from_dict(assignment(0, end)), list(layers), unheard):
             pass
     return asked
 
@@ -42,6 +43,18 @@ async def asked_within(seconds, layers, *, alive=lambda site: True, answers_s=0.
 async def test_a_fifth_site_with_the_only_copy_of_a_layer_is_asked_at_once(autojump_clock):
     asked = await asked_within(1, dict.fromkeys("abcd", (0, 3)) | {"e": (3, 4)}, answers_s=9)
     assert asked == {site: [0.0] for site in "abce"}
+
+
+async def test_the_sources_of_a_whole_draft_are_chosen_without_listing_a_million_layers(autojump_clock):
+    every = 1 << 20
+    tracemalloc.start()
+    try:
+        asked = await asked_within(1, dict.fromkeys("abcd", (0, 3)) | {"e": (3, every)}, answers_s=9, end=every)
+        peak_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert asked == {site: [0.0] for site in "abce"}
+    assert peak_bytes < 8 * every
 
 
 async def test_a_dead_site_is_not_asked_until_it_returns(autojump_clock):

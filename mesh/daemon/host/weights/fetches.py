@@ -144,13 +144,18 @@ class Fetches:
     def _choose(self, sites: Sequence[str], live: set[str], root: bytes, layers: range) -> list[str]:
         """Which of `sites` to ask for a model's `layers`, beside the `live` sources."""
         entries = self._held()
+        listed = {site: read_layers(entries.get(site), root) for site in (self.site, *sites, *live)}
+        runs = {site: each for site, each in listed.items() if each is not None}
+        # The layers between two bounds have the same holders, so the first stands for them all. A draft or an adapter
+        # is asked for as a million layers, and sets of those would hold up the event loop.
+        bounds = {layers.start, *(bound for each in runs.values() for run in each for bound in run)}
+        wanted = {bound for bound in bounds if bound in layers}
         held = {
-            site: {layer for start, end in runs for layer in range(max(start, layers.start), min(end, layers.stop))}
-            for site in (self.site, *sites, *live)
-            if (runs := read_layers(entries.get(site), root)) is not None
+            site: {layer for layer in wanted for start, end in each if start <= layer < end}
+            for site, each in runs.items()
         }
         links = () if self._view is None else self._view.recent().links
-        return choose_sources(nearest(self.site, sites, links), held, set(layers) - held.get(self.site, set()), live)
+        return choose_sources(nearest(self.site, sites, links), held, wanted - held.get(self.site, set()), live)
 
     @asynccontextmanager
     async def fetched(
