@@ -45,7 +45,8 @@ def _twin(name):
     def open_backend(*_):
         backend = CFUNCTYPE(c_void_p, c_void_p, c_void_p)(_slots(cpu)[_OPEN])(cpu, None)
         CFUNCTYPE(None, c_void_p, c_int)(("ggml_backend_cpu_set_n_threads", call))(backend, 1)
-        _slots(backend)[_slots(backend)[:].index(cpu)] = ctypes.addressof(device)
+        words = _slots(backend)  # longer than the struct, so nothing after the device may be read
+        words[next(at for at, word in enumerate(words) if word == cpu)] = ctypes.addressof(device)
         return backend
 
     device[_NAME] = memory[_NAME] = function(lambda _: ctypes.addressof(text), c_void_p, 1)
