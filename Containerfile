@@ -1,5 +1,5 @@
 # An image with one peer: `docker build -f Containerfile -t isthmus .`, or the same with podman. For GPUs of NVIDIA:
-# --build-arg TORCH="torch==2.13.0 --index-url https://download.pytorch.org/whl/cu130"
+# --build-arg TORCH="torch==2.16.0 --index-url https://download.pytorch.org/whl/cu130"
 # For RDMA: --build-arg UCX=1
 ARG UCX=0
 
@@ -19,7 +19,7 @@ RUN pip wheel --no-deps --wheel-dir /wheel .
 
 FROM python:3.11-slim
 ARG UCX
-ARG TORCH="torch==2.13.0 --index-url https://download.pytorch.org/whl/cpu"
+ARG TORCH="torch==2.16.0 --index-url https://download.pytorch.org/whl/cpu"
 COPY --from=build /wheel /source/constraints.txt /wheel/
 # The constraints name PyTorch's builds for CPUs; the one that was asked for is there already.
 RUN pip install --no-cache-dir ${TORCH} \

@@ -26,7 +26,7 @@
 #   make proto    regenerate mesh/wire from proto/
 #   make clean    remove what was built; `make distclean` also .venv and .models
 #
-# PYTHON=... chooses the interpreter, TORCH="torch==2.13.0 --index-url URL" another build of PyTorch (CPU only, CUDA,
+# PYTHON=... chooses the interpreter, TORCH="torch==2.16.0 --index-url URL" another build of PyTorch (CPU only, CUDA,
 # ROCm), EXTRAS=dev leaves UCX out where its wheels do not exist.
 
 SHELL := /bin/bash
@@ -34,7 +34,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 MODEL := .models/SmolLM2-135M-Instruct
 GEMMA := .models/gemma-3-270m.Q4_K_M.gguf
-TORCH ?= torch==2.13.0
+TORCH ?= torch==2.16.0
 EXTRAS ?= dev,ucx
 ARGS ?=
 # One more than there are cores: tests of real daemons often wait.

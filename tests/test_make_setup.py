@@ -41,7 +41,7 @@ def test_a_named_pytorch_replaces_the_installed_one_once_and_stays(tmp_path):
         return subprocess.check_output(command, cwd=tmp_path, env={"PATH": os.environ["PATH"]}, text=True).splitlines()
 
     rocm = "torch --index-url https://example.invalid/rocm"
-    assert [each.split()[-1] for each in calls()] == ["uv", "torch==2.13.0", ".[dev,ucx]"]
+    assert [each.split()[-1] for each in calls()] == ["uv", "torch==2.16.0", ".[dev,ucx]"]
     removed, _, installed, _ = calls(f"TORCH={rocm}")
     assert "uninstall" in removed and installed.endswith(rocm)
     assert calls(f"TORCH={rocm}") == calls() == []
