@@ -3,7 +3,7 @@
 # For RDMA: --build-arg UCX=1
 ARG UCX=0
 
-FROM python:3.11-slim AS ucx-0
+FROM python:3.14-slim AS ucx-0
 RUN mkdir /opt/ucx
 
 FROM mambaorg/micromamba:2 AS ucx-1
@@ -12,12 +12,12 @@ RUN micromamba create --yes --prefix /opt/ucx --override-channels --channel cond
 
 FROM ucx-${UCX} AS ucx
 
-FROM python:3.11-slim AS build
+FROM python:3.14-slim AS build
 WORKDIR /source
 COPY . .
 RUN pip wheel --no-deps --wheel-dir /wheel .
 
-FROM python:3.11-slim
+FROM python:3.14-slim
 ARG UCX
 ARG TORCH="torch==2.16.0 --index-url https://download.pytorch.org/whl/cpu"
 COPY --from=build /wheel /source/constraints.txt /wheel/

@@ -1,4 +1,4 @@
-# Every target sets itself up on a bare machine with Python 3.11 to 3.14 and a C compiler.
+# Every target sets itself up on a bare machine with Python 3.14 and a C compiler.
 #
 #   make setup    .venv with the pinned dependencies, and the small model in .models/
 #   make demo     three sites on this machine, a real model over them, one of them killed in mid-stream

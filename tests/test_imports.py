@@ -31,22 +31,6 @@ def test_everything_imported_comes_with_the_wheel():
     assert not missing
 
 
-def test_nothing_is_raised_in_except_star():
-    """Python before 3.11.4, which Debian 12 has, wraps it in a group that no caller expects."""
-    raised = [
-        f"{path.relative_to(ROOT)}:{node.lineno}"
-        for package in SHIPPED
-        for path in (ROOT / package).rglob("*.py")
-        if "except*" in (text := path.read_text())
-        for block in ast.walk(ast.parse(text))
-        if isinstance(block, ast.TryStar)
-        for handler in block.handlers
-        for node in ast.walk(handler)
-        if isinstance(node, ast.Raise) and node.exc is not None
-    ]
-    assert not raised
-
-
 def test_tests_share_code_only_through_the_support_package():
     other_test = re.compile(r"^ *(?:from|import) (?:tests\.(?!support)\S*|test_\w+|conftest)", re.MULTILINE)
     for path in (ROOT / "tests").rglob("*.py"):

@@ -19,7 +19,7 @@ def program(path, text):
 
 @pytest.mark.parametrize(
     ("minor", "ensurepip", "said"),
-    [(14, "sys", ""), (15, "sys", "from 3.11 to 3.14"), (10, "sys", "from 3.11 to 3.14"), (12, None, "python3-venv")],
+    [(14, "sys", ""), (15, "sys", "no Python 3.14"), (13, "sys", "no Python 3.14"), (14, None, "python3-venv")],
 )
 def test_a_python_that_cannot_install_the_pinned_libraries_is_passed_over(tmp_path, minor, ensurepip, said):
     posing = f"import sys; sys.version_info = (3, {minor}, 1); sys.modules.update(venv=sys, ensurepip={ensurepip})"

@@ -18,9 +18,9 @@ ROOT = Path(__file__).resolve().parent.parent
 @pytest.mark.parametrize(
     ("python", "platform"),
     [
-        ("3.11.2", "x86_64-manylinux_2_36"),  # Debian 12
+        ("3.14.0", "x86_64-manylinux_2_36"),  # Debian 12
         ("3.14.0", "aarch64-manylinux_2_39"),  # Ubuntu 24.04, on ARM
-        ("3.13.5", "aarch64-apple-darwin"),
+        ("3.14.0", "aarch64-apple-darwin"),
     ],
 )
 def test_the_pinned_versions_fit_each_other(python, platform):

@@ -6,10 +6,7 @@ document of an earlier one may have fewer keys.
 
 # Annotations are not postponed here, because `NotRequired` within a string has no effect at run time.
 from collections.abc import Sequence
-from typing import Any, NotRequired
-
-# Before Python 3.12 pydantic refuses the one of `typing`.
-from typing_extensions import TypedDict
+from typing import Any, NotRequired, TypedDict
 
 
 class ConstraintsDict(TypedDict, total=False):

@@ -10,15 +10,12 @@ from __future__ import annotations
 import ctypes
 import math
 import weakref
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, TypeIs
 
 from transport.base import Buffer, Ticket
 from transport.buffers import Buffers
 from transport.errors import TransportError
 from transport.tickets import flat
-
-if TYPE_CHECKING:
-    from typing_extensions import TypeIs
 
 
 class DeviceBuffer:

@@ -24,7 +24,7 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/prepare
       - name: .ci/run, as root for network namespaces and tasks' accounts
-        run: sudo env "PATH=$PATH" PYTHON=python3.11 .ci/run
+        run: sudo env "PATH=$PATH" .ci/run
 
   first-command:
     strategy:
@@ -39,7 +39,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: pip install ./slim
       - name: The README's first command
         shell: bash

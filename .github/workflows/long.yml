@@ -23,7 +23,7 @@ jobs:
           fetch-depth: 0 # tests run earlier releases, from their commits
           persist-credentials: false
       - uses: ./.github/actions/prepare
-      - run: sudo env "PATH=$PATH" PYTHON=python3.11 ISTHMUS_TEST_HUB=1 make tools ${{ matrix.target }}
+      - run: sudo env "PATH=$PATH" ISTHMUS_TEST_HUB=1 make tools ${{ matrix.target }}
 
   debian: # these targets unpack Debian's packages
     strategy:
@@ -39,5 +39,5 @@ jobs:
       - uses: ./.github/actions/prepare
       - run: >
           docker run --rm --volume "$PWD:/isthmus" --workdir /isthmus
-          --volume "$RUNNER_TEMP/mamba:/opt/mamba:ro" python:3.11-bookworm
+          --volume "$RUNNER_TEMP/mamba:/opt/mamba:ro" python:3.14-bookworm
           sh -c 'apt-get update && PATH="$PATH:/opt/mamba/bin" make ${{ matrix.target }}'

@@ -5,10 +5,7 @@ send fewer keys, and a later one more.
 """
 
 # Annotations are not postponed here, because `NotRequired` within a string has no effect at run time.
-from typing import Any, Literal, NotRequired
-
-# Before Python 3.12 pydantic refuses the one of `typing`, so a FastAPI route could not return a `Generation`.
-from typing_extensions import TypedDict
+from typing import Any, Literal, NotRequired, TypedDict
 
 from topology.dictionaries import DeviceDict, PlanDict
 

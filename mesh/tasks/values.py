@@ -47,7 +47,7 @@ class ValuePickler(cloudpickle.Pickler):  # type: ignore[misc]
         self.has_cache = False
 
     def reducer_override(self, value: Any) -> Any:
-        """Customise the pickling of exceptions and of functools' `cache`, `cached_property` and `singledispatch`."""
+        """Customise the pickling of exceptions and of functools' `cache` and `singledispatch`."""
         kind = type(value)
         if issubclass(kind, BaseException):
             return reduce_exception(value, self._field_bytes)
@@ -56,8 +56,6 @@ class ValuePickler(cloudpickle.Pickler):  # type: ignore[misc]
             parameters = value.cache_parameters()
             decorator = PickledCall(functools.lru_cache, parameters["maxsize"], parameters["typed"])
             return operator.call, (decorator, value.__wrapped__)
-        if kind is functools.cached_property:  # it holds a lock before Python 3.12
-            return kind, (value.func,), {"attrname": value.attrname}
         if kind is FunctionType and value.__code__ is _DISPATCHER and self.is_by_value(value):
             return functools.singledispatch, (value.registry[object],), dict(value.registry), None, None, _REGISTER
         return super().reducer_override(value)

@@ -10,15 +10,14 @@ file `.output` in its folder holds what the running task has printed.
 
 from __future__ import annotations
 
-import inspect
 import io
 import os
 import resource
 import signal
 import sys
 import time
+import traceback
 from collections.abc import Callable
-from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
@@ -53,7 +52,6 @@ if TYPE_CHECKING:
 NICE: Final = 10
 #: The max number of memoised functions (`functools.cache`) that a process keeps loaded.
 MAX_CACHED: Final = 8
-_SUSPENDABLE: Final = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 
 
 class Gone(Exception):
@@ -89,7 +87,7 @@ class TaskRunner:
         except Gone as gone:
             return TaskOutcome(order.number, TaskEnd.GONE, pack([gone.args[0], DROPPED]))
         except BaseException as error:  # also SystemExit: the process goes on with the next task
-            _clear_frames(error)
+            traceback.clear_frames(error.__traceback__)  # their variables may hold all available memory
             if limit := limit_behind(error, self._settings):
                 explain(error, limit)
             return TaskOutcome(order.number, TaskEnd.ERROR, pack(failure(error)), 0, time.perf_counter() - began_s)
@@ -131,20 +129,6 @@ class TaskRunner:
                 with opened(self._settings, digest) as file:
                     return program.load_data(file)
         raise ValueError("an input of no known kind")
-
-
-def _clear_frames(error: BaseException) -> None:
-    """Drop the variables of the frames in an error's traceback, which may hold all available memory.
-
-    Before Python 3.13, clearing the frame of a suspended generator or coroutine closes it. Such a frame may belong to a
-    library's event loop that caught the error and passed it on, so it is cleared only when memory has run out.
-    """
-    entry = error.__traceback__
-    while entry is not None:
-        if isinstance(error, MemoryError) or not entry.tb_frame.f_code.co_flags & _SUSPENDABLE:
-            with suppress(RuntimeError):  # it still runs
-                entry.tb_frame.clear()
-        entry = entry.tb_next
 
 
 def main() -> int:

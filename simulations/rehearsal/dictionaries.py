@@ -1,9 +1,7 @@
 """The types of the plain dictionaries that `DrillReport.to_dict` and `SweepReport.to_dict` return."""
 
 from collections.abc import Sequence
-
-# Before Python 3.12 pydantic refuses the one of `typing`.
-from typing_extensions import TypedDict
+from typing import TypedDict
 
 
 class TimelineEventDict(TypedDict):

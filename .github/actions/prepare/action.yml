@@ -5,7 +5,7 @@ runs:
   steps:
     - uses: actions/setup-python@v5
       with:
-        python-version: "3.11"
+        python-version-file: .python-version
     - name: Make room for PyTorch and the models
       shell: bash
       run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet

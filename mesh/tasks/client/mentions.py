@@ -77,7 +77,7 @@ def mentions_of(code: CodeType, package: str) -> Mentions:
 
 
 def _steps(code: CodeType) -> Iterator[_Step]:
-    """Yield a code object's instructions. One that loads or stores two variables, as in Python 3.13, becomes two."""
+    """Yield a code object's instructions. One that loads or stores two variables becomes two."""
     for step in dis.get_instructions(code):
         if "FAST" in step.opname and isinstance(step.argval, tuple):
             yield from map(_Step, re.findall("(?:LOAD|STORE)_FAST", step.opname), step.argval)

@@ -117,7 +117,7 @@ class Session:
                     self._on_update(update)
                 nursery.cancel_scope.cancel()
         except* MeshError as errors:
-            failure = _first(errors)  # raised here, Python before 3.11.4 would wrap it in a group again
+            failure = _first(errors)
         finally:
             updates.close()
         raise failure
