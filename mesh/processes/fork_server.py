@@ -35,6 +35,7 @@ from setproctitle import setproctitle
 
 from mesh.common.codec import decode, encode
 from mesh.common.temporary import temporary_folder
+from mesh.processes import pidfds
 from mesh.processes.heap import frozen_imports
 from mesh.processes.interpreter import python_module
 from mesh.processes.libraries import set_up_libraries
@@ -192,7 +193,7 @@ class ForkServerLoop:
             self._close_inherited()
             _become(module, arguments, request.descriptors)
         try:
-            handle = _pidfd(pid)
+            handle = pidfds.pidfd_open(pid)
         except OSError:
             os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
@@ -342,12 +343,6 @@ def _become(module: str, arguments: Sequence[str], descriptors: Sequence[int]) -
             sys.stdout.flush()
             sys.stderr.flush()
         os._exit(code)
-
-
-def _pidfd(pid: int) -> int:
-    if sys.platform != "linux":
-        raise OSError("only Linux has pidfds")
-    return os.pidfd_open(pid)
 
 
 def _spoiled() -> bool:

@@ -40,6 +40,7 @@ from mesh.processes.interpreter import python_module
 from mesh.processes.libraries import NO_PYTORCH
 from mesh.processes.liveness import looked_at
 from mesh.processes.orphans import end_session
+from mesh.processes.pidfds import pidfd_kill
 
 logger = logging.getLogger(__name__)
 
@@ -74,7 +75,7 @@ END_S = 10.0
 #: How long the fork server may take to kill its children's subprocesses and exit.
 _EXIT_S = 2.0
 #: macOS's own libraries do not survive a fork, and elsewhere there is no pidfd.
-FORKS = sys.platform == "linux" and hasattr(os, "pidfd_open")
+FORKS = sys.platform == "linux"
 #: What a command must begin with to be forked; the module's name and its arguments follow.
 _INTERPRETER = python_module("")[:-1]
 
@@ -214,9 +215,9 @@ class ForkedProcess:
     def kill(self) -> None:
         """Kill the process."""
         self.is_killed = True
-        if sys.platform == "linux" and self.returncode is None:
+        if self.returncode is None:
             with suppress(ProcessLookupError):
-                signal.pidfd_send_signal(self._handle.fileno(), signal.SIGKILL)
+                pidfd_kill(self._handle.fileno())
 
     async def abandon(self) -> None:
         """Kill the process and wait for its exit, for when the fork server is gone and cannot report it."""

@@ -280,10 +280,11 @@ async def test_a_module_that_kills_the_fork_server_when_it_is_imported_is_left_t
             assert (await server.run_process(child("say", "alive"))).stdout == b"__main__ alive\n"
 
 
-@pytest.mark.parametrize("call", ["fork", "pidfd_open"])
+@pytest.mark.parametrize("call", ["os.fork", "pidfds.pidfd_open"])
 async def test_the_other_children_live_on_where_the_system_lets_no_more_begin(monkeypatch, tmp_path, call):
     monkeypatch.setitem(forking.IMPORTS, "isthmus_other", ("isthmus_full",))
-    full = f"import os\ndef full(*_):\n    raise BlockingIOError('no more of them')\nos.{call} = full\n"
+    full = "import os\nfrom mesh.processes import pidfds\n"
+    full += f"def full(*_):\n    raise BlockingIOError('no more of them')\n{call} = full\n"
     (tmp_path / "isthmus_full.py").write_text(full)
     (tmp_path / "isthmus_other.py").write_text("print('here')\n")
     with trio.fail_after(30):

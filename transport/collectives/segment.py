@@ -24,6 +24,8 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from transport import linux
+
 _TOKEN_BYTES = 16
 #: Where a segment's data begins: its first page holds the token, counters and flags.
 DATA_AT = 4096
@@ -32,7 +34,7 @@ _FENCE = threading.Lock()
 
 def available() -> bool:
     """Whether this machine supports shared-memory segments."""
-    return sys.platform == "linux" and platform.machine() == "x86_64" and hasattr(os, "memfd_create")
+    return sys.platform == "linux" and platform.machine() == "x86_64"
 
 
 def fence() -> None:
@@ -72,10 +74,10 @@ class Segment:
             raise OSError(errno.ENOSYS, "segments need Linux")
         self.size = size
         self._token = os.urandom(_TOKEN_BYTES)
-        self._file = os.memfd_create("isthmus", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        self._file = linux.memfd_create(b"isthmus")
         try:
             os.ftruncate(self._file, DATA_AT + size)
-            fcntl.fcntl(self._file, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW)
+            fcntl.fcntl(self._file, linux.F_ADD_SEALS, linux.F_SEAL_SHRINK | linux.F_SEAL_GROW)
             self.memory = memoryview(mmap.mmap(self._file, DATA_AT + size))
             self._bell, self._rope = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         except OSError:
@@ -137,7 +139,7 @@ class RemoteSegment:
             about = os.fstat(opened)
             if not stat.S_ISREG(about.st_mode) or about.st_uid != os.geteuid() or about.st_size != DATA_AT + size:
                 raise ValueError("the offered file is not a segment")
-            if sys.platform != "linux" or not fcntl.fcntl(opened, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK:
+            if sys.platform != "linux" or not fcntl.fcntl(opened, linux.F_GET_SEALS) & linux.F_SEAL_SHRINK:
                 raise ValueError("the offered segment may shrink")
             self.memory = memoryview(mmap.mmap(opened, DATA_AT + size, prot=mmap.PROT_READ))
         finally:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import selectors
 import socket
 import struct
+import sys
 from typing import Protocol
 
+from transport import linux
 from transport.tcp.congestion import limit_rate
 from transport.tcp.connection import TcpConnection
 from transport.tcp.info import TcpInfo
@@ -84,8 +86,9 @@ class BulkStream:
         self.finished = False
         #: Starts small: in TCP's slow start, a long piece would hold up the pieces after it.
         self.piece_bytes = MIN_PIECE_BYTES
-        if hasattr(socket, "TCP_NOTSENT_LOWAT"):
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
+        low_water = linux.TCP_NOTSENT_LOWAT if sys.platform == "linux" else getattr(socket, "TCP_NOTSENT_LOWAT", 0)
+        if low_water:
+            sock.setsockopt(socket.IPPROTO_TCP, low_water, _UNSENT_BYTES)
         self._steady = True
         self.steady(False)
 

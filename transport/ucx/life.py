@@ -15,6 +15,8 @@ import sys
 from functools import cache
 from pathlib import Path
 
+from transport.linux import pidfd_open
+
 _WORD = struct.Struct("<8sI")
 WORD_BYTES = _WORD.size
 _NOWHERE = bytes(8)
@@ -54,8 +56,8 @@ def watch(word: bytes) -> int | None:
     if place != _place() or place == _NOWHERE or pid in (0, os.getpid()) or pid > 0x7FFFFFFF:
         return None
     try:
-        return os.pidfd_open(pid)
+        return pidfd_open(pid)
     except ProcessLookupError:
         raise
-    except (OSError, AttributeError):  # an older kernel, another system, or no descriptors left
+    except OSError:  # an older kernel, or no descriptors left
         return None
