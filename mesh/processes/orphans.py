@@ -8,9 +8,8 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Container
+from collections.abc import Container, Iterator
 from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36  # linux/prctl.h
@@ -41,16 +40,14 @@ def adopt_orphans() -> None:
 
 
 def end_adopted(known: Container[int]) -> None:
-    """Kill the children of this process, which must have one thread, except those that are `known`.
+    """Kill the children of this process, except those that are `known`.
 
     It imports nothing, not even a codec: a signal handler calls it, and may interrupt itself in the import.
     """
-    children = Path(f"/proc/self/task/{os.getpid()}/children")
+    if sys.platform != "linux":
+        return  # only Linux gives a process orphans
     for _ in range(_LOOKS):
-        try:
-            left = [child for child in map(int, children.read_bytes().split()) if child not in known]
-        except OSError:
-            return  # this system does not list children
+        left = [child for child in _children() if child not in known]
         if not left:
             return
         for child in left:
@@ -59,6 +56,14 @@ def end_adopted(known: Container[int]) -> None:
             with suppress(ChildProcessError):
                 os.waitpid(child, os.WNOHANG)
         time.sleep(0.001)
+
+
+def _children() -> Iterator[int]:
+    """Yield the pids of this process's children. Not every kernel lists them in /proc, but each answers `waitid`."""
+    for name in filter(str.isdigit, os.listdir("/proc")):  # noqa: PTH208 - several times as fast
+        with suppress(ChildProcessError):
+            os.waitid(os.P_PID, int(name), os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            yield int(name)
 
 
 def has_children() -> bool:
