@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import msgpack
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from mesh.daemon.jobs.appointments import MAX_APPOINTMENTS, Appointments, shortened
@@ -164,6 +164,7 @@ def stream(name, **sampling):
 
 
 @given(st.lists(st.tuples(st.sampled_from("pqr"), st.sampled_from(["token", "end", "tell"])), max_size=60))
+@example([("p", what) for what in ("token", "token", "tell", "end", "token", "tell")])  # asked again under its id
 def test_a_record_is_what_its_owner_had_when_it_told_it(happenings):
     live, told, record = {}, SuccessorCursor(), RecordCopy()
     for name, what in happenings:

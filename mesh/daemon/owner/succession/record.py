@@ -199,7 +199,7 @@ class RecordedJob:
             sent = decode(packed, _SentJob)
             if sent.id != job:
                 raise ValueError("the record of another job")
-            constraints = sent.constraints | (
+            constraints: dict[str, Any] = sent.constraints | (
                 {} if sent.spare_weights is UNSET else {"spare_weights": sent.spare_weights}
             )
             if sent.goal is not UNSET:
@@ -258,6 +258,7 @@ class SuccessorCursor:
 
     def __init__(self) -> None:
         self._job = b""
+        self._streams: dict[str, RecordedStream] = {}
         self._tokens: dict[str, float] = {}
         self._rings: dict[str, str] = {}
 
@@ -271,8 +272,9 @@ class SuccessorCursor:
         record = peer_pb2.JobRecord(job=b"" if job == self._job else job)
         self._job = job
         live = {stream.message.request: stream for stream in streams if not stream.over and self._fits(stream)}
-        for request in self._tokens.keys() - live.keys():
-            del self._tokens[request]
+        # A client may ask again under the id of a request that has just ended. That is a new request.
+        for request in [request for request, stream in self._streams.items() if live.get(request) is not stream]:
+            del self._streams[request], self._tokens[request]
             self._rings.pop(request, None)
             record.over.append(request)
         new_bytes = 0
@@ -291,18 +293,18 @@ class SuccessorCursor:
                 known = len(stream.tokens)
             if (ring := rings.get(request, "")) and ring != self._rings.get(request):
                 self._rings[request] = record.requests.add(id=request).ring = ring
-            self._tokens[request] = known
+            self._streams[request], self._tokens[request] = stream, known
         return record if record.ByteSize() else None
 
     def has_sent(self, stream: RecordedStream) -> bool:
         """Whether the successor has this request."""
-        return stream.message.request in self._tokens
+        return self._streams.get(stream.message.request) is stream
 
     def _fits(self, stream: RecordedStream) -> bool:
         """Whether a request fits into the record. One that was sent is not measured again: that serialises it."""
         if len(stream.tokens) > MAX_TOKENS:
             return False
-        return stream.message.request in self._tokens or stream.message.ByteSize() <= MAX_REQUEST_BYTES
+        return self.has_sent(stream) or stream.message.ByteSize() <= MAX_REQUEST_BYTES
 
 
 def _is_scored(stream: RecordedStream) -> bool:
