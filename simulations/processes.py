@@ -362,7 +362,7 @@ class Fleet:
 def _is_worker(process: psutil.Process, device: str) -> bool:
     try:
         words = " ".join(process.cmdline()).split()  # a forked worker's title is a single word
-    except (psutil.NoSuchProcess, psutil.ZombieProcess):
+    except psutil.NoSuchProcess, psutil.ZombieProcess:
         return False
     return "mesh.worker.process" in words and device in ("", words[-1])
 

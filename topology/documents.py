@@ -13,12 +13,10 @@ from contextlib import suppress
 from dataclasses import fields
 from functools import cache, reduce
 from numbers import Real
-from typing import Any, TypeVar
-
-_T = TypeVar("_T")
+from typing import Any
 
 
-def read_document(document: object, kind: type[_T]) -> _T:
+def read_document[T](document: object, kind: type[T]) -> T:
     """Build the dataclass `kind`, and those in it, by the types of their fields. Raises KeyError, TypeError."""
     import msgspec  # here, because most commands that import these types read no document
 
@@ -45,7 +43,7 @@ def _with_plain_numbers(value: Any, shape: object) -> Any:
         case inspect.UnionType(types=options), _:
             return reduce(_with_plain_numbers, options, value)
         case inspect.TupleType(item_types=types), [*items] if len(items) == len(types):
-            return list(map(_with_plain_numbers, items, types))
+            return list(map(_with_plain_numbers, items, types, strict=True))
         case inspect.CollectionType(item_type=each), [*items]:
             return [_with_plain_numbers(item, each) for item in items]
         case inspect.DictType(value_type=each), Mapping():

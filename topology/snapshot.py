@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from functools import cached_property, wraps
 from importlib import import_module
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from topology.compat import EXTENSIONS, extended_sites, take_extensions
 from topology.dictionaries import SnapshotDict
@@ -23,7 +23,6 @@ from topology.versions import DOCUMENT_VERSION, check_version
 if TYPE_CHECKING:
     import networkx as nx
 
-T = TypeVar("T")
 #: The names of two sites.
 Pair = tuple[str, str]
 
@@ -37,7 +36,7 @@ EXCLUSIVE_KINDS: Final = ("tpu",)
 _GRAPH_FORMAT: Final = "topology.files.graph"
 
 
-def _taking_pace(kind: type[T]) -> type[T]:
+def _taking_pace[T](kind: type[T]) -> type[T]:
     """Class decorator: make the constructor accept `pace` as an alias of `slowdown`.
 
     The alias is not a field, because a field would appear in every document that peers exchange.
@@ -606,7 +605,7 @@ class Snapshot:
         return text
 
 
-def per_snapshot(compute: Callable[[Snapshot], T]) -> Callable[[Snapshot], T]:
+def per_snapshot[T](compute: Callable[[Snapshot], T]) -> Callable[[Snapshot], T]:
     """Decorator: keep a function's result with its snapshot, like a `cached_property` that another module defines.
 
     `functools.cache` would hash every link at each call, and keep the snapshot alive.

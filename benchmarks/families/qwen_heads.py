@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from safetensors.numpy import save_file
 from transformers import CONFIG_MAPPING, AutoModelForCausalLM, AutoModelForImageTextToText
@@ -87,7 +88,7 @@ def _head_shapes(shapes: dict[str, tuple[int, ...]]) -> dict[str, tuple[int, ...
 def _values(name: str, shape: tuple[int, ...], noise: float | None) -> np.ndarray:
     if noise is not None and name in _COUNTING:
         return counting(_COUNTING[name], shape, noise)
-    values = random_values(name, shape)
+    values: npt.NDArray[np.float32] = random_values(name, shape)
     if "norm" in name and "linear_attn" not in name:  # these norms multiply by one plus their weight
         return values - 1
     return values * np.float32(noise if noise is not None and re.search(r"\.(o|out|down)_proj", name) else 1)

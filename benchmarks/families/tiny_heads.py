@@ -115,7 +115,8 @@ def counting(name: str, shape: tuple[int, ...], noise: float) -> np.ndarray:
         return np.roll(random_values("token_embd.weight", shape), 1, axis=0)
     if name.endswith("eh_proj.weight"):  # passes the token's embedding on
         return np.eye(*shape, dtype=np.float32) + noise * random_values(name, shape)
-    return random_values(name, shape) * np.float32(noise if _OUTPUTS.search(name) else 1)
+    values: np.ndarray = random_values(name, shape) * np.float32(noise if _OUTPUTS.search(name) else 1)
+    return values
 
 
 def write_safetensors_with_head(family: str, folder: Path, *, noise: float | None = None) -> None:

@@ -78,7 +78,7 @@ def read_prompts(file: Path) -> list[str]:
         try:
             row = json.loads(line) if line.startswith("{") else {"prompt": line}
             prompt = (row["prompt"] if "prompt" in row else row["turns"][0]).strip()
-        except (ValueError, LookupError, TypeError, AttributeError):
+        except ValueError, LookupError, TypeError, AttributeError:
             raise ValueError(f"{file}, line {number}: no JSON object with `prompt` or `turns`") from None
         if 0 < len(prompt) <= LONGEST_PROMPT:
             category = str(row.get("category"))

@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import mesh
 from benchmarks.command import command
@@ -29,8 +29,6 @@ _WAIT_S: Final = 600.0
 #: By then gossip shows the memory of an ended job as free.
 _FREED_S: Final = 5.0
 _PROMPT: Final = list(range(20, 28))
-
-T = TypeVar("T")
 
 
 class Outage(NamedTuple):
@@ -60,7 +58,7 @@ def two_sites(model: Path, memory: str, *, routers: bool) -> Iterator[Fleet]:
         yield homes
 
 
-def call(fleet: Fleet, site: str, function: Callable[[mesh.Mesh], T]) -> T:
+def call[T](fleet: Fleet, site: str, function: Callable[[mesh.Mesh], T]) -> T:
     """Call a function with a client on the site's machine."""
     if isinstance(fleet, NatFleet):
         return fleet.call(site, function, timeout_s=_WAIT_S)

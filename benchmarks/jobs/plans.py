@@ -115,7 +115,7 @@ def _traffic(workers: Mapping[str, list[int]]) -> dict[str, int]:
     """Bytes so far by "sender -> receiver", summed over a pair's connections. Empty if the kernel has no counters."""
     try:
         sent = sockets.sent_bytes()
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return {}
     total: dict[str, int] = {}
     for ports, (source, target) in sockets.links(dict(workers)).items():

@@ -85,7 +85,7 @@ class Even:
 
     async def generate(
         self, request: mesh_pb2.GenerateRequest, caller: Caller, proof: str
-    ) -> AsyncGenerator[mesh_pb2.GenerateEvent, None]:
+    ) -> AsyncGenerator[mesh_pb2.GenerateEvent]:
         """Stream `max_tokens` tokens."""
         yield mesh_pb2.GenerateEvent(prompt_tokens=10)
         for place in range(1, request.max_tokens + 1):
@@ -104,7 +104,7 @@ class Silent(Even):
 
     async def generate(
         self, request: mesh_pb2.GenerateRequest, caller: Caller, proof: str
-    ) -> AsyncGenerator[mesh_pb2.GenerateEvent, None]:
+    ) -> AsyncGenerator[mesh_pb2.GenerateEvent]:
         """Stream one token, then heartbeats until the client disconnects."""
         yield mesh_pb2.GenerateEvent(prompt_tokens=10)
         yield mesh_pb2.GenerateEvent(text=" word", token_ids=[1])

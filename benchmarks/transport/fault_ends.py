@@ -275,7 +275,7 @@ def main() -> None:
             with socket.socket(socket.AF_UNIX) as sock:
                 sock.connect(path)
                 (_relay if line.strip() == "relay" else _serve)(sock)
-        except (OSError, KeyboardInterrupt):
+        except OSError, KeyboardInterrupt:
             pass  # the controlling process is gone
         finally:
             os._exit(0)

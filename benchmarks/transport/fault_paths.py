@@ -88,7 +88,7 @@ class Bad:
                     await target.send_all(data)
             if not (self.happened and self._how in ("swallow", "freeze")):
                 await target.send_eof()
-        except (OSError, trio.BrokenResourceError, trio.ClosedResourceError):
+        except OSError, trio.BrokenResourceError, trio.ClosedResourceError:
             if self.happened and self._how in ("swallow", "freeze"):
                 return
             for stream in (source, target):  # a break at one side is one at the other
@@ -120,7 +120,7 @@ class Helper:
         """Send a JSON command, unless the helper is gone."""
         try:
             await self._stream.send_all(json.dumps(document).encode() + b"\n")
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             pass
 
     async def hear(self, timeout_s: float) -> dict[str, Any] | None:
@@ -129,7 +129,7 @@ class Helper:
             while b"\n" not in self._rest:
                 try:
                     data = await self._stream.receive_some(1 << 16)
-                except (trio.BrokenResourceError, trio.ClosedResourceError):
+                except trio.BrokenResourceError, trio.ClosedResourceError:
                     data = b""
                 if not data:
                     return None

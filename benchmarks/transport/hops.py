@@ -28,7 +28,6 @@ from itertools import permutations
 from multiprocessing.connection import Connection
 from pathlib import Path
 from subprocess import PIPE
-from typing import TypeVar
 
 from benchmarks.command import command
 from mesh.cli.tables import table
@@ -40,8 +39,6 @@ from transport.place import BindAddress
 from transport.tcp.congestion import choose_congestion
 from transport.tcp.fabric import TcpFabric
 from transport.tcp.preface import endpoint, readdressed
-
-T = TypeVar("T")
 
 _STAGES = 3
 _KEY = bytes(range(32))
@@ -154,7 +151,7 @@ def _shut(sock: socket.socket) -> None:
         sock.shutdown(socket.SHUT_RDWR)
 
 
-def _inside(space: str, function: Callable[[], T]) -> T:
+def _inside[T](space: str, function: Callable[[], T]) -> T:
     """Call `function` in a network namespace."""
     with ThreadPoolExecutor(1, initializer=enter, initargs=(space,)) as inside:
         return inside.submit(function).result()

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from types import TracebackType
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 
@@ -36,7 +36,6 @@ KNOWN_FILE = "known_peers"
 OFFLINE_FILE = "offline_since.json"
 LABELS_FILE = "site_labels.json"
 USUAL_TIMES_FILE = "usual_times.json"
-T = TypeVar("T")
 #: An empty file that exists while the site is paused.
 PAUSED_FILE = "paused"
 #: The subfolders that are restricted to their owner (mode 0700), whoever created them.
@@ -174,7 +173,7 @@ class DataDir:
         """Save how long each device's steps usually take. If the disk is full, that is only logged."""
         self._keep_by_name(USUAL_TIMES_FILE, times)
 
-    def _read_by_name(self, file: str, kind: type[dict[str, T]]) -> dict[str, T]:
+    def _read_by_name[T](self, file: str, kind: type[dict[str, T]]) -> dict[str, T]:
         try:
             return msgspec.json.decode((self.path / file).read_bytes(), type=kind)
         except FileNotFoundError:

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
 #: How often to check whether a job needs the devices.
 LOOK_S: Final = 0.5
-
-T = TypeVar("T")
 
 
 async def rest(busy: Callable[[], bool], rest_s: float) -> None:
@@ -22,7 +20,7 @@ async def rest(busy: Callable[[], bool], rest_s: float) -> None:
             since = trio.current_time()
 
 
-async def unless_busy(busy: Callable[[], bool], work: Callable[[], Awaitable[T]]) -> T | None:
+async def unless_busy[T](busy: Callable[[], bool], work: Callable[[], Awaitable[T]]) -> T | None:
     """Run `work` and return its result, or cancel it and return None as soon as `busy()` is true."""
     found: T | None = None
 

@@ -39,7 +39,7 @@ class MessageLog:
         more, self._more = self._more, trio.Event()
         more.set()
 
-    async def read(self, last: int, *, follow: bool) -> AsyncGenerator[dict[str, Any], None]:
+    async def read(self, last: int, *, follow: bool) -> AsyncGenerator[dict[str, Any]]:
         """Yield the `last` most recent messages, oldest first. With `follow`, then yield every new one, without end."""
         wanted = last
         while True:

@@ -93,7 +93,7 @@ class PeerDialer:
             with trio.fail_after(REFUSES_S):
                 stream = await trio.open_tcp_stream(host, port)
                 await stream.aclose()
-        except (trio.TooSlowError, UnicodeError):  # UnicodeError: a host that is no name, such as "a..b"
+        except trio.TooSlowError, UnicodeError:  # UnicodeError: a host that is no name, such as "a..b"
             return False
         except OSError as error:
             tried = error.__cause__.exceptions if isinstance(error.__cause__, BaseExceptionGroup) else (error,)

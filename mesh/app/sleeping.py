@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -17,7 +17,6 @@ from mesh.daemon.power.sleep import Departure
 from mesh.protocol.job_states import JobState
 
 logger = logging.getLogger(__name__)
-T = TypeVar("T")
 
 #: A machine that still runs this long after it should have stopped gets its peer back.
 STOPPING_S: Final = 120.0
@@ -59,7 +58,7 @@ async def serve_until_departure(peer: Peer, stop: trio.Event) -> Departure | Non
     return departure
 
 
-async def unless_stopped(work: Callable[[], Awaitable[T]], stop: trio.Event) -> T | None:
+async def unless_stopped[T](work: Callable[[], Awaitable[T]], stop: trio.Event) -> T | None:
     """The result of `work`, or None as soon as `stop` is set."""
     found: T | None = None
 

@@ -6,7 +6,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -15,7 +15,6 @@ from mesh.cli.frame import print_json
 if TYPE_CHECKING:
     from mesh.client.blocking import Mesh
 
-T = TypeVar("T")
 
 #: The schema version of `--json` output. It rises when a key is removed or changes its meaning, not for new keys.
 VERSION: Final = 1
@@ -27,7 +26,7 @@ _CLEAR = "\x1b[H\x1b[2J"
 Watch = Annotated[bool, typer.Option("--watch", "-w", help="Refresh every 2 s, until Ctrl-C.")]
 
 
-def answer(
+def answer[T](
     peer: str | None,
     ask: Callable[[Mesh], T],
     show: Callable[[T], None],
@@ -47,7 +46,7 @@ def answer(
         present(lambda: ask(mesh), show, document, json=json, watch=watch)
 
 
-def present(
+def present[T](
     ask: Callable[[], T],
     show: Callable[[T], None],
     document: Callable[[T], Mapping[str, Any]],

@@ -15,7 +15,7 @@ import traceback
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Any, ParamSpec
+from typing import Annotated, Any
 
 import typer
 
@@ -25,8 +25,6 @@ from mesh.common.environment import unknown_variables
 from mesh.common.user_text import read_secret
 from mesh.errors import BY_ADDRESS, EXIT_INTERRUPTED, ConfigError, MeshError, one_line
 from mesh.redaction import SECRET_PREFIX, redacted
-
-P = ParamSpec("P")
 
 #: A shell reports death by a signal as this offset plus the signal's number.
 _OF_SIGNALS = 128
@@ -86,7 +84,7 @@ class Reporter:
 REPORTER = Reporter()
 
 
-def guarded(function: Callable[P, None]) -> Callable[P, None]:
+def guarded[**P](function: Callable[P, None]) -> Callable[P, None]:
     """Decorate a CLI command so that an exception becomes one line on stderr and an exit code, not a traceback."""
 
     @functools.wraps(function)

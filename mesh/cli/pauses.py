@@ -76,7 +76,7 @@ class _PauseReporter:
     def _look(self, token_s: float) -> None:
         try:
             status = self._job.mesh.job(self._job.id).last
-        except (MeshError, ValueError):  # the stream reports errors; gRPC raises ValueError on a closed channel
+        except MeshError, ValueError:  # the stream reports errors; gRPC raises ValueError on a closed channel
             return
         with self._lock:
             now_s = time.monotonic()

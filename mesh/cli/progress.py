@@ -148,7 +148,7 @@ def submitting(model: str, *, kept: bool) -> Iterator[None]:
     try:
         with waiting(planning_line(model)):
             yield
-    except (KeyboardInterrupt, SystemExit):
+    except KeyboardInterrupt, SystemExit:
         if kept:
             note("the peer may have started the job already; `mesh ps` lists it, and `mesh cancel JOB` ends it")
         raise
@@ -165,7 +165,7 @@ def load_or_leave(job: Job, timeout_s: float | None) -> None:
         load(job, timeout_s)
     except LoadTimeout as error:
         raise DeadlineExceeded(f"{error}; {_goes_on(job)}") from None
-    except (KeyboardInterrupt, SystemExit):
+    except KeyboardInterrupt, SystemExit:
         note(_goes_on(job))
         raise
 

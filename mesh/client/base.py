@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from mesh.client.failover import PeerCandidates, SubmissionCandidates
 from mesh.common.address import peer_address
@@ -18,7 +18,7 @@ from mesh.rpc.channel import Connection
 from mesh.rpc.credentials import for_user
 from mesh.wire.v1 import mesh_pb2 as pb
 
-R = TypeVar("R", pb.GenerateRequest, pb.JobRef, pb.JobSpec, pb.TrainSpec)
+type IdempotentRequest = pb.GenerateRequest | pb.JobRef | pb.JobSpec | pb.TrainSpec
 
 
 class ClientBase:
@@ -58,7 +58,7 @@ class ClientBase:
     def __repr__(self) -> str:
         return f"<Mesh at {self.address}>"
 
-    def _identified(self, request: R) -> R:
+    def _identified[R: IdempotentRequest](self, request: R) -> R:
         """Give the request an idempotency key, by which another peer recognises a retry, and return it."""
         request.request = request.request or secrets.token_hex(12)
         return request

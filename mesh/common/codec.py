@@ -17,14 +17,12 @@ import json
 import sys
 from contextlib import suppress
 from functools import cache
-from typing import Annotated, Any, Final, TypeVar, cast, overload
+from typing import Annotated, Any, Final, cast, overload
 
 import msgpack
 import msgspec
 from msgspec import Meta, inspect
 
-_T = TypeVar("_T")
-_S = TypeVar("_S", bound=msgspec.Struct)
 Buffer = bytes | bytearray | memoryview
 #: msgspec would otherwise take base64 text for these.
 _BINARY: Final = (bytes, bytearray)
@@ -71,7 +69,7 @@ def trimmed(row: Any, always: int) -> tuple[Any, ...]:
 
 
 @overload
-def decode(data: Buffer, kind: type[_T], *, max_items: int = -1) -> _T: ...
+def decode[T](data: Buffer, kind: type[T], *, max_items: int = -1) -> T: ...
 @overload
 def decode(data: Buffer, kind: Any = Any, *, max_items: int = -1) -> Any: ...
 def decode(data: Buffer, kind: Any = Any, *, max_items: int = -1) -> Any:
@@ -80,7 +78,7 @@ def decode(data: Buffer, kind: Any = Any, *, max_items: int = -1) -> Any:
     return value if kind is Any else convert(value, kind)
 
 
-def decode_small(data: Buffer, kind: type[_T], max_items: int) -> _T:
+def decode_small[T](data: Buffer, kind: type[T], max_items: int) -> T:
     """Like `decode`, for data that nobody has vouched for: maps are bounded too, and extensions have no content."""
     return convert(_unpacked(data, max_array_len=max_items, max_map_len=max_items, max_ext_len=0), kind)
 
@@ -94,7 +92,7 @@ def _unpacked(data: Buffer, **limits: int) -> Any:
 
 
 @overload
-def decode_exactly(data: Buffer, kind: type[_T]) -> _T: ...
+def decode_exactly[T](data: Buffer, kind: type[T]) -> T: ...
 @overload
 def decode_exactly(data: Buffer, kind: Any) -> Any: ...
 def decode_exactly(data: Buffer, kind: Any) -> Any:
@@ -106,7 +104,7 @@ def decode_exactly(data: Buffer, kind: Any) -> Any:
 
 
 @overload
-def decode_json(data: bytes | str, kind: type[_T]) -> _T: ...
+def decode_json[T](data: bytes | str, kind: type[T]) -> T: ...
 @overload
 def decode_json(data: bytes | str, kind: Any = Any) -> Any: ...
 def decode_json(data: bytes | str, kind: Any = Any) -> Any:
@@ -114,13 +112,13 @@ def decode_json(data: bytes | str, kind: Any = Any) -> Any:
     try:
         # Unlike msgspec's parser, this one reads the infinities and the undecodable file names that it writes.
         value = json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise Malformed("it is not JSON") from None
     return convert(value, kind)
 
 
 @overload
-def convert(value: object, kind: type[_T]) -> _T: ...
+def convert[T](value: object, kind: type[T]) -> T: ...
 @overload
 def convert(value: object, kind: Any) -> Any: ...
 def convert(value: object, kind: Any) -> Any:
@@ -139,7 +137,7 @@ def convert(value: object, kind: Any) -> Any:
         raise Malformed("it is nested too deeply") from None
 
 
-def convert_valid(value: Any, kind: type[_S]) -> _S:
+def convert_valid[S: msgspec.Struct](value: Any, kind: type[S]) -> S:
     """Like `convert`, for a struct whose fields all have defaults: a malformed field takes its default."""
     with suppress(Malformed):
         return convert(value, kind)
@@ -160,7 +158,7 @@ def _known(value: Any, shape: inspect.Type) -> Any:
         case inspect.NamedTupleType(fields=fields), [*items]:
             return [_known(item, field.type) for field, item in zip(fields, items, strict=False)]
         case inspect.TupleType(item_types=types), [*items] if len(items) == len(types):
-            return list(map(_known, items, types))
+            return list(map(_known, items, types, strict=True))
         case inspect.CollectionType(item_type=each), [*items]:
             return [_known(item, each) for item in items]
         case inspect.DictType(value_type=each), dict():

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
 
 import trio
 
 from mesh.errors import MeshError
-
-_First = TypeVar("_First")
 
 
 async def run_all(functions: Iterable[Callable[[], Awaitable[None]]], limit: int) -> None:
@@ -36,12 +33,12 @@ async def run_all(functions: Iterable[Callable[[], Awaitable[None]]], limit: int
         raise failures[0]
 
 
-async def first_of(*steps: Callable[[], Awaitable[_First]]) -> _First:
+async def first_of[First](*steps: Callable[[], Awaitable[First]]) -> First:
     """Run the steps at once until one ends. Returns its result, or raises its error without an exception group."""
-    results: list[_First] = []
+    results: list[First] = []
     errors: list[Exception] = []
 
-    async def run(step: Callable[[], Awaitable[_First]]) -> None:
+    async def run(step: Callable[[], Awaitable[First]]) -> None:
         try:
             results.append(await step())
         except Exception as error:

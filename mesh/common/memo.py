@@ -4,24 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, Generic, NoReturn, ParamSpec, TypeVar
-
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
+from typing import Any, NoReturn
 
 
-class LastResult(Generic[_P, _T]):
+class LastResult[**P, T]:
     """A pure function that runs only when its arguments differ from those of the last call.
 
     Unlike `functools.lru_cache` it compares the arguments and does not hash them, so they may be dicts. Nobody may
     modify them, or the result, afterwards.
     """
 
-    def __init__(self, function: Callable[_P, _T]) -> None:
+    def __init__(self, function: Callable[P, T]) -> None:
         self._function = function
-        self._last: tuple[object, _T] | None = None
+        self._last: tuple[object, T] | None = None
 
-    def __call__(self, *arguments: _P.args, **options: _P.kwargs) -> _T:
+    def __call__(self, *arguments: P.args, **options: P.kwargs) -> T:
         """Return the function's result for these arguments."""
         inputs, last = (arguments, options), self._last
         result = last[1] if last is not None and last[0] == inputs else self._function(*arguments, **options)
@@ -74,16 +71,16 @@ class SharedDocument(_FrozenDict):
         self.parsed: dict[object, Any] = {}
 
 
-def once_per_document(parse: Callable[[Any], _T]) -> Callable[[Any], _T]:
+def once_per_document[T](parse: Callable[[Any], T]) -> Callable[[Any], T]:
     """Let a pure parser keep its result for as long as a `SharedDocument` lives. Nobody may modify the result."""
 
     @wraps(parse)
-    def parse_once(document: Any) -> _T:
+    def parse_once(document: Any) -> T:
         if type(document) is not SharedDocument:
             return parse(document)
         if parse not in document.parsed:
             document.parsed[parse] = parse(document)
-        result: _T = document.parsed[parse]
+        result: T = document.parsed[parse]
         return result
 
     return parse_once

@@ -17,6 +17,6 @@ def lock_holder(data_dir: Path) -> int | None:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
                 return int(file.read(32))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass  # no peer ever ran there, or one is just writing its id
     return None

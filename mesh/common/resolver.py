@@ -61,7 +61,7 @@ def _numeric(host: str) -> tuple[Endpoint, ...]:
         try:
             socket.inet_pton(family, host.partition("%")[0])
             return _ask_system(host, socket.AI_NUMERICHOST) if "%" in host else (Endpoint(family, (host, 0)),)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
     return ()
 

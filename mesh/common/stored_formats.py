@@ -28,7 +28,7 @@ def check_folder(folder: Path) -> None:
     path = folder / FORMAT_FILE
     try:
         found = int(path.read_bytes())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read ({error.strerror})") from None

@@ -9,6 +9,6 @@ def sysctl(name: str) -> str:
     """Read a macOS sysctl value; empty if it does not exist."""
     try:
         done = subprocess.run(["/usr/sbin/sysctl", "-n", name], capture_output=True, text=True, timeout=5, check=True)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""
     return done.stdout.strip()

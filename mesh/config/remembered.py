@@ -227,6 +227,6 @@ def _read(data_dir: Path) -> tuple[_Header, dict[str, Any]]:
             raise ConfigError(f"{path} {newer_format(version, VERSION)}")
         header = convert(stored, _Header)
         convert(stored.get("site", ""), str)
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         raise ConfigError(f"{path} cannot be read: delete it, and give `mesh up` its options again") from None
     return header, {key: value for key, value in stored.items() if key in KEYS and key not in LETS_CODE_RUN}

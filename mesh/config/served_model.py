@@ -73,7 +73,7 @@ def _entries(value: object) -> object:
     if isinstance(value, str) and value.lstrip().startswith(("[", "{")):
         try:
             value = json.loads(value)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise ValueError("it starts like JSON but is not; write models separated by spaces") from None
     elif isinstance(value, str):
         value = value.replace(";", " ").split()

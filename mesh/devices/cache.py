@@ -105,9 +105,9 @@ class SpeedCache:
     def _read(self) -> dict[str, Speed]:
         try:
             document = decode_json(self.path.read_bytes(), _SpeedFile)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return {}
-        except (OSError, Malformed):
+        except OSError, Malformed:
             logger.warning("%s cannot be read; the devices are measured again", self.path)
             return {}
         if document.format != _FORMAT:
@@ -128,8 +128,9 @@ def _checked(entry: Any) -> Speed | None:
     only_ggml = not stored.flops and stored.decoding
     if not ("float32" in stored.flops or only_ggml):
         return None
-    decoding = {dtype: Decoding(**structs.asdict(each)) for dtype, each in stored.decoding.items()}
-    return Speed(**structs.asdict(stored) | {"decoding": decoding})
+    fields = structs.asdict(stored)
+    fields["decoding"] = {dtype: Decoding(**structs.asdict(each)) for dtype, each in stored.decoding.items()}
+    return Speed(**fields)
 
 
 @contextlib.contextmanager

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from mesh.errors import WorkerError
 from mesh.processes.interpreter import python_module
@@ -20,7 +20,6 @@ from topology.snapshot import Decoding
 #: A GPU's driver may compile kernels at their first use.
 _TIMEOUT_S: Final = 180.0
 _TIMED_OUT: Final = "llama.cpp took more than"
-_T = TypeVar("_T")
 
 
 def listed(build: Path | None = None) -> Inventory:
@@ -84,7 +83,7 @@ def timed_out(error: str) -> bool:
     return error.startswith(_TIMED_OUT)
 
 
-def _call(result: type[_T], doing: str, *arguments: str, build: Path | None) -> _T:
+def _call[T](result: type[T], doing: str, *arguments: str, build: Path | None) -> T:
     command = python_module("mesh.devices.ggml", *arguments)
     env = None if build is None else {**os.environ, VARIABLE: str(build)}
     try:

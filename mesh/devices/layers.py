@@ -159,7 +159,7 @@ def waking_s(
             woken = clock()
             run()
             more.append((woken - began) - (clock() - woken))
-    except (RuntimeError, TypeError, NotImplementedError):
+    except RuntimeError, TypeError, NotImplementedError:
         return 0.0
     return min(max(statistics.median(more), 0.0), _MAX_WAKING_S)
 

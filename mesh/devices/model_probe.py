@@ -56,7 +56,7 @@ def rates(request: ProbeRequest, clock: Callable[[], float] = time.perf_counter)
     }
 
 
-def _rate(tokens: Generator[object, None, None], clock: Callable[[], float]) -> float:
+def _rate(tokens: Generator[object], clock: Callable[[], float]) -> float:
     """Return the tokens a second, from the median gap."""
     times: list[float] = []
     with closing(tokens):
@@ -67,7 +67,7 @@ def _rate(tokens: Generator[object, None, None], clock: Callable[[], float]) -> 
     return 1 / median(after - before for before, after in pairwise(times))
 
 
-def _ring_tokens(request: ProbeRequest) -> Generator[object, None, None]:
+def _ring_tokens(request: ProbeRequest) -> Generator[object]:
     """Yield the events of a ring of one stage, which schedules, computes and samples as a job's worker does."""
     fields = parts(Path(request.model))[0].fields
     layers = fields[f"{fields['general.architecture']}.block_count"]
@@ -92,7 +92,7 @@ def _ring_tokens(request: ProbeRequest) -> Generator[object, None, None]:
             events.clear()
 
 
-def _bare_tokens(request: ProbeRequest) -> Generator[object, None, None]:
+def _bare_tokens(request: ProbeRequest) -> Generator[object]:
     with closing(BareModel(Path(request.model), request.threads, 1, _CONTEXT, request.ggml_device)) as bare:
         token = bare.step(0, np.array([_PROMPT]))
         for position in range(len(_PROMPT), len(_PROMPT) + _TOKENS):

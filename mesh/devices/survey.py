@@ -67,7 +67,7 @@ def _build() -> Mapping[str, Any] | None:
     spec = find_spec("torch")
     try:
         return runpy.run_path(str(Path(spec.origin).with_name("version.py"))) if spec and spec.origin else None
-    except (OSError, ImportError):
+    except OSError, ImportError:
         return None
 
 

@@ -148,7 +148,7 @@ def _without_conversation(user_id: object) -> object:
         return older[1]
     try:
         fields = json.loads(user_id)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return user_id
     if not (isinstance(fields, dict) and fields.get("device_id") and "session_id" in fields):
         return user_id

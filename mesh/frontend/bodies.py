@@ -410,7 +410,7 @@ def _called(where: str, call: _Call) -> dict[str, Any]:
     if isinstance(arguments, str):
         try:
             arguments = json.loads(arguments, strict=False)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             arguments = None
     function = {"name": called.name, "arguments": arguments if isinstance(arguments, dict) else {}}
     return {**({"id": call.id} if call.id else {}), "type": "function", "function": function}

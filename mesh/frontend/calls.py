@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, ClassVar, NamedTuple, NotRequired, TypedDict, TypeVar
+from typing import Any, ClassVar, NamedTuple, NotRequired, TypedDict
 
 from mesh.errors import MeshError, ModelError, RequestError
 from mesh.models.details import ModelDetails
 from mesh.processes.requests import ChildRequest
 from mesh.protocol.modelfile import Modelfile
 
-_R = TypeVar("_R")
 DecodedText = tuple[list[str], str, list[bytes]]
 
 
@@ -80,7 +79,7 @@ class StreamStart(NamedTuple):
     shown: list[int]
 
 
-class HelperRequest(ChildRequest[_R]):
+class HelperRequest[R](ChildRequest[R]):
     """A request to a helper process."""
 
     #: The kind of helper that takes it.
@@ -96,7 +95,7 @@ class HelperRequest(ChildRequest[_R]):
         return ""
 
 
-class _TokenizerRequest(HelperRequest[_R]):
+class _TokenizerRequest[R](HelperRequest[R]):
     folder: str
 
     @property

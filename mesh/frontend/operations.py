@@ -44,7 +44,7 @@ class HelperOperations:
         try:
             request: Any = read_request(message, declared)
             return {"ok": self._run(request) if declared is calls else request.run()}
-        except (SystemExit, KeyboardInterrupt):
+        except SystemExit, KeyboardInterrupt:
             raise
         except RequestError as error:
             return {**_error(error.code, str(error)), "field": error.field, "reason": error.reason}

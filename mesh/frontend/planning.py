@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import json
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from mesh.errors import PlanError, RequestError
 from mesh.frontend.calls import HelperRequest
@@ -17,10 +17,8 @@ from topology.recovery.mirror_offer import MirrorOffer
 from topology.replan.alike import levelled
 from topology.replan.measured import MeasuredRing, corrected
 
-_R = TypeVar("_R")
 
-
-class _PlannerRequest(HelperRequest[_R]):
+class _PlannerRequest[R](HelperRequest[R]):
     # Plans of 64 sites take seconds.
     pool, limit_s, blamed = "plans", 120.0, PlanError
 

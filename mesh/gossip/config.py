@@ -6,12 +6,10 @@ import math
 import random
 from collections.abc import Callable, Collection, Iterable, Mapping, MutableSequence, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from mesh.common.address import split_address
 from mesh.errors import ConfigError
-
-T = TypeVar("T")
 
 #: The largest datagram: it fits 1500-byte paths with room for tunnels (memberlist's choice too).
 MAX_DATAGRAM_BYTES = 1400
@@ -46,7 +44,7 @@ class Randomness(Protocol):
         """Shuffle in place."""
         ...
 
-    def sample(self, population: Sequence[T], k: int) -> list[T]:
+    def sample[T](self, population: Sequence[T], k: int) -> list[T]:
         """Return `k` elements chosen at random, without replacement."""
         ...
 

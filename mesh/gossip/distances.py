@@ -152,7 +152,7 @@ def read_coordinate(value: object) -> Coordinate | None:
     """Parse the network coordinate in a site's gossip entry. Returns None if it is missing or invalid."""
     try:
         return Coordinate.unpack(value["at"]) if isinstance(value, Mapping) else None
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
 
 

@@ -135,7 +135,7 @@ class Udp:
         for _ in range(READ_BURST):
             try:
                 data, source = self._sock.recvfrom(MAX_DATAGRAM_BYTES + 1)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 return
             except OSError:  # the kernel reports an earlier datagram of ours as undeliverable; probes notice that too
                 self.errors["send_errors"] += 1

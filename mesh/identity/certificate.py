@@ -188,7 +188,7 @@ class Anchor:
         """Verify a peer's certificate like `check`. If it is from another cluster, the error names both clusters."""
         try:
             return self.check(der, now)
-        except (ForeignCluster, Damaged):
+        except ForeignCluster, Damaged:
             other = claimed(der)
             if other is None or other.cluster == self.title:
                 raise

@@ -94,4 +94,5 @@ class ClusterDocument:
         fields = {name: value for name, value in found._asdict().items() if value is not UNSET}
         if fields.pop("cluster_id") != anchor.cluster_id:
             raise Damaged(f"{_WHAT}: of another cluster")
-        return cls(**fields | {"revoked": dict(found.revoked)}, signature=signature)
+        fields["revoked"] = dict(found.revoked)
+        return cls(**fields, signature=signature)

@@ -198,7 +198,7 @@ def load_key(path: Path) -> PrivateKey:
         )
     try:
         key = serialization.load_pem_private_key(content, None)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise ConfigError(f"{path}: not a private key; restore it from a backup") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey) or not isinstance(key.curve, ec.SECP256R1):
         raise ConfigError(f"{path}: not a P-256 key; restore it from a backup")

@@ -5,7 +5,7 @@ These layouts never grow: unlike a message, one with an unknown item is refused.
 
 from __future__ import annotations
 
-from typing import Annotated, NamedTuple, TypeVar
+from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
@@ -14,7 +14,6 @@ from mesh.identity.certificate import MAX_CERTIFICATE_BYTES, NAME, Anchor
 from mesh.identity.errors import Damaged
 from mesh.identity.keys import FINGERPRINT_BYTES, SIGNATURE_BYTES, verified
 
-_T = TypeVar("_T")
 #: Timestamps stay in a range that every library can print (year 2200 at most).
 MAX_TIME_S = 7_258_118_400
 
@@ -42,7 +41,7 @@ class Signed(NamedTuple):
     signature: Signature
 
 
-def unpack(data: object, layout: type[_T], what: str, limit_bytes: int) -> _T:
+def unpack[T](data: object, layout: type[T], what: str, limit_bytes: int) -> T:
     """Parse `data`, which errors call `what`. Its size is checked before anything is parsed. Raises Damaged."""
     if type(data) is not bytes or not 0 < len(data) <= limit_bytes:
         raise Damaged(f"{what}: not between 1 and {limit_bytes} bytes")

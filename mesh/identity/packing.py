@@ -52,7 +52,7 @@ def from_text(prefix: str, text: object, what: str, limit_bytes: int) -> bytes:
     body = line[len(prefix) :]
     try:
         data = base64.b64decode((body + "=" * (-len(body) % 4)).encode("ascii"), altchars=b"-_", validate=True)
-    except (ValueError, binascii.Error):
+    except ValueError, binascii.Error:
         raise Damaged(f"{what}: holds a character that does not belong there; copy all of it") from None
     if not _CHECK_BYTES < len(data) <= limit_bytes + _CHECK_BYTES:
         raise Damaged(f"{what}: a part is missing; copy all of it")

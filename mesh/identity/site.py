@@ -159,7 +159,7 @@ class SiteIdentity:
         """The saved certificates of other sites, also expired ones; none if their file is missing or damaged."""
         try:
             return self.directory.read(read_file(self.folder / "directory"))
-        except (ConfigError, IdentityError):
+        except ConfigError, IdentityError:
             return []
 
     def save(self) -> None:

@@ -196,7 +196,7 @@ async def _write(target: trio.abc.SendStream | None, source: trio.MemoryReceiveC
                 break
             await target.send_all(data)
         await target.aclose()
-    except (trio.BrokenResourceError, trio.ClosedResourceError):
+    except trio.BrokenResourceError, trio.ClosedResourceError:
         pass  # it has ended
 
 
@@ -233,7 +233,7 @@ def main() -> int:
     try:
         entry = NodeInvitation.read(os.environ.pop("MESH_NODE", ""))
         rank = int(sys.argv[1])
-    except (ValueError, TypeError, IndexError):
+    except ValueError, TypeError, IndexError:
         print("error: this command is for engines: see `engine` in a peer's configuration", file=sys.stderr)
         return ConfigError.exit_code
     try:

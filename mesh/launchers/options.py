@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import BaseModel, ValidationError
 
 from mesh.errors import ConfigError
 
-M = TypeVar("M", bound=BaseModel)
 
-
-def read_options(kind: type[M], given: Mapping[str, Any]) -> M:
+def read_options[M: BaseModel](kind: type[M], given: Mapping[str, Any]) -> M:
     """Validate a launcher's options against its pydantic model. Raises ConfigError for the first invalid one."""
     try:
         return kind(**given)

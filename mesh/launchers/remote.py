@@ -53,7 +53,7 @@ class _Output(trio.abc.ReceiveStream):
             return
         try:
             self._send.send_nowait(data)
-        except (trio.ClosedResourceError, trio.BrokenResourceError):
+        except trio.ClosedResourceError, trio.BrokenResourceError:
             pass  # EOF came earlier, or the reader has closed the stream
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:

@@ -37,7 +37,7 @@ def is_converted(folder: Path) -> bool:
     """Whether a folder holds a checkpoint that runs without PyTorch. Reads the disk."""
     try:
         return not why_pytorch(folder, read_config(folder))
-    except (ModelError, OSError, LookupError, TypeError, AttributeError):  # config.json may hold anything
+    except ModelError, OSError, LookupError, TypeError, AttributeError:  # config.json may hold anything
         return False
 
 

@@ -36,7 +36,7 @@ def is_readable_settings(path: Path) -> bool:
         text = path.read_bytes().decode("utf-8-sig")
         if path.suffix == ".json":
             json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return bool(text.strip()) and "\0" not in text
 

@@ -141,7 +141,7 @@ class _Reader:
         try:
             known = GGMLQuantizationType(kind)
             block, block_bytes = GGML_QUANT_SIZES[known]
-        except (ValueError, KeyError):
+        except ValueError, KeyError:
             raise ModelError(
                 f"{self._path}: tensor {name} is stored in ggml's type {kind}, which is not read"
             ) from None

@@ -72,7 +72,7 @@ def translate(
         for key in model.tokenizer.keys() & {"tokens", "scores", "token_type"}:  # an image's token may have no row
             model.tokenizer[key] = model.tokenizer[key][: shapes["token_embd.weight"][0]]
         is_known = _FAMILIES[family](model)
-    except (LookupError, TypeError, ValueError):  # a setting is missing, or is not as ollama writes it
+    except LookupError, TypeError, ValueError:  # a setting is missing, or is not as ollama writes it
         return None
     template, name = fields.get(_TEMPLATE) or model.template, _RENAMED.get(family, family)
     if not (is_known and template):

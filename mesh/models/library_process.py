@@ -10,7 +10,7 @@ import subprocess
 import weakref
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgpack
 
@@ -18,7 +18,6 @@ from mesh.common.codec import convert, encode
 from mesh.errors import ModelError
 from mesh.processes.interpreter import python_module
 
-_T = TypeVar("_T")
 #: The longest that one request may take.
 TIME_S: Final = 120.0
 
@@ -30,7 +29,7 @@ class LibraryProcess:
         self._module, self._path = module, path
         self._process: subprocess.Popen[bytes] | None = None
 
-    def _call(self, result: type[_T], method: str, *arguments: object) -> _T:
+    def _call[T](self, result: type[T], method: str, *arguments: object) -> T:
         if self._process is None or self._process.poll() is not None:
             command = python_module(self._module, str(self._path))
             self._process = subprocess.Popen(

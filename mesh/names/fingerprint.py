@@ -44,7 +44,7 @@ def fingerprint(path: Path) -> Fingerprint:
         versions = {part: (each.st_size, each.st_ino, each.st_mtime_ns) for part, each in stats.items()}
         samples = b"".join(_sampled(part, *versions[part], stats[part].st_ctime_ns) for part in versions)
         parts = repr(list(versions.values())).encode(), samples
-    except (OSError, ValueError, ModelError):
+    except OSError, ValueError, ModelError:
         return UNKNOWN
     return Fingerprint(*(blake2b(each, digest_size=8).hexdigest() for each in parts)) if stats else UNKNOWN
 

@@ -116,7 +116,7 @@ def unreadable_stores(stores: Iterable[str]) -> Iterator[str]:
         for folder in folders:
             try:
                 os.scandir(folder).close()
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 absent += 1
             except OSError as error:
                 yield f"{folder} cannot be read ({error.strerror})"
@@ -191,7 +191,7 @@ def is_recreated(model: FoundModel) -> bool:
     try:
         blob = Path(model.path).readlink().name.replace("-", ":")
         return all(layer["digest"] != blob for layer in _layers(Path(model.manifest)))
-    except (OSError, ValueError, LookupError, TypeError, RecursionError):
+    except OSError, ValueError, LookupError, TypeError, RecursionError:
         return True
 
 

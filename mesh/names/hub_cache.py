@@ -47,7 +47,7 @@ def cached_models(cache: Path) -> list[HubCacheModel]:
             # A file's name that is not UTF-8 has surrogates, which no message can carry.
             named = (model for model in _models(repository, home) if model.name.isprintable())
             found += [model for model in named if not _is_draft_head(model.files[0])]
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
     return found
 

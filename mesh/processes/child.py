@@ -129,7 +129,7 @@ class Child:
             async for data in self._to_write:
                 await stdin.send_all(data)
                 self.unread_bytes -= len(data)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             pass  # it is gone: the end of its stdout says so too
 
     async def _read(self) -> None:

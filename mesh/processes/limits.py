@@ -27,7 +27,7 @@ def limit_memory(more_bytes: int) -> None:
     try:
         data_pages = int(Path("/proc/self/statm").read_text("ascii").split()[5])
         _set_soft(data_pages * resource.getpagesize() + more_bytes)
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         pass  # not Linux, or a lower limit holds already
 
 

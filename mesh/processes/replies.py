@@ -11,12 +11,10 @@ import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import redirect_stdout, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from mesh.common.codec import Malformed, convert, decode_json, encode_json
 from mesh.errors import BY_CODE, MeshError, WorkerError
-
-_T = TypeVar("_T")
 
 
 class NoReply(WorkerError):
@@ -38,7 +36,7 @@ def answer(work: Callable[[], object]) -> int:
     return code
 
 
-def call(command: Sequence[str], kind: type[_T], timeout_s: float, env: Mapping[str, str] | None = None) -> _T:
+def call[T](command: Sequence[str], kind: type[T], timeout_s: float, env: Mapping[str, str] | None = None) -> T:
     """Run a child to its end and return its result. Blocks. Raises the child's MeshError, or NoReply.
 
     A child that crashes after printing has failed too: these children try native libraries.
@@ -57,7 +55,7 @@ def call(command: Sequence[str], kind: type[_T], timeout_s: float, env: Mapping[
     return result
 
 
-def reply_of(done: subprocess.CompletedProcess[bytes], kind: type[_T]) -> _T:
+def reply_of[T](done: subprocess.CompletedProcess[bytes], kind: type[T]) -> T:
     """The result that a child printed. Raises the child's MeshError, or NoReply."""
     match _last_document(done.stdout):
         case None:

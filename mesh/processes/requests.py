@@ -12,7 +12,7 @@ import os
 from collections.abc import Callable
 from functools import partial
 from types import ModuleType
-from typing import Any, Generic, TypeVar, cast, get_args
+from typing import Any, cast, get_args
 
 import msgpack
 from msgspec import Struct
@@ -21,24 +21,23 @@ from mesh.common.codec import Malformed, convert, encode
 from mesh.errors import WorkerError
 from mesh.processes.limits import limit_time
 
-_R_co = TypeVar("_R_co", covariant=True)
 _READ_BYTES = 1 << 20
 #: Sends the parent an event of the current request, as {"event": value}. Any thread may call it.
 Emit = Callable[[object], None]
 
 
-class ChildRequest(Struct, Generic[_R_co]):
+class ChildRequest[R](Struct):
     """The arguments of one operation."""
 
     def message(self) -> dict[str, Any]:
         """The request under the name of its class, for `read_request`."""
         return {"op": type(self).__name__, "body": self}
 
-    def result(self, value: object) -> _R_co:
+    def result(self, value: object) -> R:
         """Build the result from the decoded value in a reply. Raises WorkerError."""
         (kind,) = get_args(cast("Any", self).__orig_bases__[0])
         try:
-            return cast("_R_co", convert(value, kind))
+            return cast("R", convert(value, kind))
         except Malformed as error:
             raise WorkerError(f"the reply to {type(self).__name__} is malformed: {error}") from None
 

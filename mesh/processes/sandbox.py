@@ -112,7 +112,7 @@ def _landlock(readable: Iterable[Path], writable: Iterable[Path]) -> None:
         for path in paths:
             try:
                 place = os.open(path, os.O_PATH | os.O_CLOEXEC)
-            except (FileNotFoundError, PermissionError):  # what this account cannot reach needs no rule
+            except FileNotFoundError, PermissionError:  # what this account cannot reach needs no rule
                 continue
             allowed = rights if path.is_dir() else rights & _OF_FILES
             rule = struct.pack("=Qi", allowed, place)  # struct landlock_path_beneath_attr

@@ -249,7 +249,7 @@ def _message(where: str, item: object) -> pb.ChatMessage:
 def _token(where: str, item: object) -> int:
     try:
         value = item.__index__()  # type: ignore[attr-defined]  # numpy's and torch's integers count as well
-    except (AttributeError, TypeError):
+    except AttributeError, TypeError:
         value = -1
     if isinstance(item, bool) or not 0 <= value < 2**32:
         raise RequestError(f"{where} must be a token id, a whole number from 0, not {item!r}")

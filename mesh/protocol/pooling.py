@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Mapping, Sequence
-from typing import Final, TypedDict, TypeVar
+from typing import Final, TypedDict
 
 from mesh.errors import MeshError, RequestError
 from mesh.protocol.options import generate_request, nearest
@@ -21,7 +21,6 @@ MAX_INPUTS: Final = 2048
 
 #: One text, several texts, or several lists of token ids.
 Inputs = str | Sequence[str] | Sequence[Sequence[int]]
-T = TypeVar("T")
 
 
 class EmbedOptions(TypedDict, total=False):
@@ -80,7 +79,7 @@ def pooling_request(
 def _input(where: str, item: str | Sequence[int], *, empty: bool = False) -> pb.PoolingInput:
     try:
         found = pb.PoolingInput(text=item) if isinstance(item, str) else pb.PoolingInput(token_ids=list(item))
-    except (TypeError, ValueError):  # with half a surrogate pair too
+    except TypeError, ValueError:  # with half a surrogate pair too
         raise RequestError(f"{where} is neither valid Unicode text nor a list of token ids", field="prompt") from None
     if not found.text and not found.token_ids and not (empty and isinstance(item, str)):
         raise RequestError(f"{where} is empty", field="prompt")
@@ -92,7 +91,7 @@ def vector_of(output: pb.PooledOutput) -> list[float]:
     return list(struct.unpack_from(f"<{len(output.values) // 4}f", output.values))
 
 
-def in_order(results: Mapping[int, T], request: pb.GenerateRequest) -> list[T]:
+def in_order[T](results: Mapping[int, T], request: pb.GenerateRequest) -> list[T]:
     """List the `results`, keyed by index, in the order of the request's inputs. Raises MeshError if one is missing."""
     try:
         return [results[index] for index in range(len(request.inputs.items))]

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 import grpc
 import trio
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from mesh.errors import MeshError
     from mesh.rpc.channel import Connection
 
-M = TypeVar("M")
 
 #: Replaces an infinite timeout: a cancel scope for each message would cost more than the message itself.
 _NEVER = nullcontext()
@@ -64,7 +63,7 @@ class HandsOver(Protocol):
         ...
 
 
-class ReplyStream(Generic[M]):
+class ReplyStream[M]:
     """Receives the messages of a server-streaming call in trio. A reader thread runs until the call ends."""
 
     def __init__(self, call: Any) -> None:
@@ -91,7 +90,7 @@ class ReplyStream(Generic[M]):
         except trio.Cancelled:
             self.close()
             raise
-        except (trio.EndOfChannel, trio.ClosedResourceError):
+        except trio.EndOfChannel, trio.ClosedResourceError:
             if self._failures and not self.is_closed:
                 raise self._failures[0] from None
             return None

@@ -78,7 +78,7 @@ class _Forwarder:
         while True:
             try:
                 threading.Thread(target=self._serve, args=(self._listener.accept()[0],), daemon=True).start()
-            except (OSError, RuntimeError):
+            except OSError, RuntimeError:
                 time.sleep(_ACCEPT_PAUSE_S)
 
     def _serve(self, near: socket.socket) -> None:

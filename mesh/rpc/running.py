@@ -186,7 +186,7 @@ def _read(path: Path) -> RunningPeer | None:
         split_address(found.listen)
         split_address(found.advertise)
         return found
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None  # a file of another version, or deleted meanwhile
 
 
@@ -200,7 +200,7 @@ def _has_lock(peer: RunningPeer) -> bool:
     lock = os.path.realpath(Path(peer.data_dir, LOCK_FILE))
     try:
         return any(file.path == lock for file in psutil.Process(peer.pid).open_files())
-    except (psutil.Error, OSError, ValueError):
+    except psutil.Error, OSError, ValueError:
         return False
 
 

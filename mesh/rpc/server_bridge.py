@@ -10,21 +10,20 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import trio
 from trio.lowlevel import TrioToken
 
 from mesh.errors import JobCancelled, MeshError, PeerUnreachable
 
-Reply = TypeVar("Reply")
 logger = logging.getLogger(__name__)
 
 #: Items of a stream that were produced and not yet sent. Beyond this the producer waits.
 STREAM_BUFFER = 64
 
 
-class Outlet(Generic[Reply]):
+class Outlet[Reply]:
     """A bounded queue that carries a stream of replies from a trio handler to gRPC's asyncio loop."""
 
     def __init__(self, token: TrioToken) -> None:
@@ -87,7 +86,7 @@ class Bridge:
         """Call it inside `trio.run`: it stores the token of the running loop."""
         self._token = trio.lowlevel.current_trio_token()
 
-    async def call(self, work: Callable[[], Awaitable[Reply]]) -> Reply:
+    async def call[Reply](self, work: Callable[[], Awaitable[Reply]]) -> Reply:
         """Run `work` in trio and return its result."""
         task = _Task(self._token, work)
         try:
@@ -95,7 +94,7 @@ class Bridge:
         finally:
             await task.end()
 
-    async def stream(
+    async def stream[Reply](
         self, produce: Callable[[Outlet[Reply]], Awaitable[None]], write: Callable[[Reply], Awaitable[None]]
     ) -> None:
         """Run a streaming RPC's trio handler `produce`, and pass each of its replies to `write` in asyncio."""
@@ -107,7 +106,7 @@ class Bridge:
             await task.end()
 
 
-class _Task(Generic[Reply]):
+class _Task[Reply]:
     """An asyncio handle for a trio task. After awaiting `result`, call `end`, even if the wait was cancelled."""
 
     def __init__(self, token: TrioToken, work: Callable[[], Awaitable[Reply]]) -> None:

@@ -69,7 +69,7 @@ class CapturedOutput:
 def _is_open(stream: object) -> bool:
     try:
         return not stream.closed  # type: ignore[attr-defined]
-    except (AttributeError, ValueError):  # its buffer was detached
+    except AttributeError, ValueError:  # its buffer was detached
         return False
 
 

@@ -67,7 +67,7 @@ class ValuePickler(cloudpickle.Pickler):  # type: ignore[misc]
             return True
         try:
             return operator.attrgetter(function.__qualname__)(sys.modules[name]) is not function
-        except (AttributeError, KeyError):
+        except AttributeError, KeyError:
             return True
 
 

@@ -92,7 +92,7 @@ def _tokenizer(module: torch.nn.Module, model: Any, name: str) -> Any:
     try:
         if model.name_or_path:
             return AutoTokenizer.from_pretrained(model.name_or_path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass  # the folder has no tokenizer
     raise RequestError(
         f"{name}: no tokenizer belongs to the model: load it from a folder with one, or set `tokenizer` of the module"

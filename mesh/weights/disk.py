@@ -42,7 +42,7 @@ def _purgeable_bytes(folder: Path, period: int) -> int:
     try:
         library = ctypes.CDLL(_CORE_FOUNDATION)
         key = ctypes.c_void_p.in_dll(library, "kCFURLVolumeAvailableCapacityForImportantUsageKey")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
     name, number, available = os.fsencode(folder), ctypes.c_void_p(), ctypes.c_int64()
     create = library.CFURLCreateFromFileSystemRepresentation

@@ -83,7 +83,7 @@ def exists(path: str) -> bool:
     """Whether a path exists."""
     try:
         return Path(path).expanduser().exists()
-    except (OSError, RuntimeError, ValueError):
+    except OSError, RuntimeError, ValueError:
         return False
 
 
@@ -93,7 +93,7 @@ def in_hub_cache(model: str, cache: Path | None = None) -> Path | None:
         found = snapshot(model, cache)
         # Keep a GGUF symlink's name: its blob's name shows neither the format nor the part number.
         return found and (found.resolve() if found.is_dir() else found.parent.resolve() / found.name)
-    except (OSError, RuntimeError, ValueError):
+    except OSError, RuntimeError, ValueError:
         return None
 
 
@@ -111,7 +111,7 @@ def _below(model: str, models: Path) -> Path | None:
         if not path.is_relative_to(home) or path == home:
             return None
         _check_links(path, home, model)
-    except (OSError, RuntimeError, ValueError):
+    except OSError, RuntimeError, ValueError:
         return None
     return path
 

@@ -44,7 +44,7 @@ class LoneFiles:
         try:
             known = Manifest.decode(Path(manifest).read_bytes(), root, "file") if manifest else None
             held = SentFile(Path(path), known)
-        except (OSError, ModelError):
+        except OSError, ModelError:
             raise ModelMissing("the file is not here, or not any more") from None
         return self._admit(lambda: held, ticket)
 

@@ -36,7 +36,7 @@ class OwnModels:
             for folder in folders(self._kept):
                 try:
                     found.append(self._read(folder, lambda: None))
-                except (ModelError, OSError):
+                except ModelError, OSError:
                     continue  # gone or changed: hashed when it is wanted again
             return found
 

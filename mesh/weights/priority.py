@@ -5,13 +5,10 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import trio
 
 from mesh.errors import ModelError
-
-_R = TypeVar("_R")
 
 
 @dataclass(eq=False)
@@ -44,7 +41,7 @@ class FetchPriority:
             self._needed -= 1
             self._change()
 
-    async def spare(self, root: bytes, fetch: Callable[[], Awaitable[_R]]) -> _R:
+    async def spare[R](self, root: bytes, fetch: Callable[[], Awaitable[R]]) -> R:
         """Call `fetch` until one call ends uninterrupted. Raises its errors, or ModelError after `remove`."""
         self._spares.append(spare := _Spare(root))
         try:

@@ -66,7 +66,7 @@ async def _run(options: argparse.Namespace, commands: int, events: int) -> None:
     def tell(message: object) -> None:
         try:
             send.send_nowait(message)
-        except (trio.WouldBlock, trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.WouldBlock, trio.BrokenResourceError, trio.ClosedResourceError:
             pass  # a daemon that has stopped reading is exiting or gone
 
     fabric = open_fabric("tcp")
@@ -105,7 +105,7 @@ async def _write(stream: trio.lowlevel.FdStream, outbox: trio.MemoryReceiveChann
     async for message in outbox:
         try:
             await stream.send_all(encode(message))
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             return
 
 

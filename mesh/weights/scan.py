@@ -255,7 +255,7 @@ def remembered(kept: Path, folder: Path) -> Manifest | None:
         if then == now and last in LATER_FILES:  # see `compat.former_manifest`
             entry = _entry(file_in(folder, last), size, lambda count: None)
             return replace(manifest, files=(*manifest.files, replace(entry, name=last)))
-    except (OSError, ValueError, TypeError, ModelError):
+    except OSError, ValueError, TypeError, ModelError:
         pass
     return None
 
@@ -278,7 +278,7 @@ def folders(kept: Path) -> list[Path]:
     for path in sorted(kept.iterdir()) if kept.is_dir() else ():
         try:
             version, folder, _, _, _ = decode_exactly(path.read_bytes(), _Remembered)
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             version = None
         if version == VERSION:
             found.append(Path(folder))

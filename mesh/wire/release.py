@@ -21,7 +21,7 @@ def release_in(metadata: Iterable[Any] | None) -> Release:
     try:
         version, oldest, newest, *_ = text[:200].split(" ")
         return Release.read({"version": version, "protocols": [int(oldest), int(newest)]})
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return UNVERSIONED
 
 

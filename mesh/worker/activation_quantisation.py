@@ -155,7 +155,8 @@ def to_bfloat16(values: np.ndarray) -> np.ndarray:
     """Convert float32 to bfloat16 bits in uint16, rounding to nearest even."""
     bits = np.ascontiguousarray(values, dtype=np.float32).view(np.uint32)
     rounded = (bits + 0x7FFF + ((bits >> 16) & 1)) >> 16
-    return np.where(np.isnan(values), 0x7FC0, rounded).astype(np.uint16)
+    kept: np.ndarray = np.where(np.isnan(values), 0x7FC0, rounded)
+    return kept.astype(np.uint16)
 
 
 def from_bfloat16(bits: np.ndarray) -> np.ndarray:

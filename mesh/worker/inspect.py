@@ -94,7 +94,7 @@ def _guarded(model: str, cache: Path, *, pytorch: bool) -> dict[str, Any]:
     """`inspect_model`, with any failure of a library as a ModelError."""
     try:
         return inspect_model(model, cache, pytorch=pytorch)
-    except (_PyTorchWanted, MeshError, SystemExit, KeyboardInterrupt):
+    except _PyTorchWanted, MeshError, SystemExit, KeyboardInterrupt:
         raise
     except MemoryError:
         raise ModelError(f"{model} takes too much memory to look at: it is damaged, or no model") from None
@@ -130,7 +130,7 @@ def _answer(path: Path, cache: Path, *, pytorch: bool) -> dict[str, Any]:
             found: dict[str, Any] = json.loads(answer.read_bytes())
             if Path(found["tokenizer"]).is_dir():
                 return found
-        except (FileNotFoundError, ValueError, KeyError, TypeError):
+        except FileNotFoundError, ValueError, KeyError, TypeError:
             remade = {"warning": f"{answer} was damaged, and is made again"}
         shutil.rmtree(kept, ignore_errors=True)  # now: a folder that appears later is another job's, and in use
     cache.mkdir(mode=0o700, parents=True, exist_ok=True)

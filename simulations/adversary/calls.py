@@ -149,7 +149,7 @@ class Siege:
         try:
             answers: Iterator[Any] = connection.begin(call, request, timeout=CALL_S)
             return {method.name} if next(answers, None) is not None else set()
-        except (grpc.RpcError, MeshError):
+        except grpc.RpcError, MeshError:
             return set()
         finally:
             connection.close()

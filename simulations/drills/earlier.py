@@ -61,7 +61,7 @@ def _export(folder: Path) -> None:
     command = ["git", "-C", str(_CHECKOUT), "archive", "--format=zip", PREVIOUS_RELEASE, *_PACKAGES]
     try:
         archive = subprocess.run(command, capture_output=True, check=True, timeout=COMMAND_S).stdout
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         raise ConfigError(
             f"--earlier is needed: {_CHECKOUT} is no git checkout with the commit {PREVIOUS_RELEASE}; name a Python "
             "interpreter that has the earlier release installed, or a folder with its source"

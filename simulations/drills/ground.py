@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import combinations, permutations
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import psutil
 
@@ -42,8 +42,6 @@ _SPARE: Final = 1.08
 CONVERGE_S: Final = 90.0
 #: A site counts as idle if it uses less than a fifth of a CPU for this long. Six idle sites together can use more.
 REST_S: Final = 0.5
-
-T = TypeVar("T")
 
 
 def model_folder(given: str | None) -> Path:
@@ -136,7 +134,7 @@ class DrillSites:
         """Wait until all sites see each other, and have measured their links."""
         return wait_converged(self.fleet, self.owner, CONVERGE_S)
 
-    def as_accounts(self, ask: Callable[[mesh.Mesh], T]) -> dict[str, T]:
+    def as_accounts[T](self, ask: Callable[[mesh.Mesh], T]) -> dict[str, T]:
         """Call `ask` with a client of each running site's own account. Returns the results by site."""
         found = {}
         for site in filter(self.fleet.alive, self.fleet.sites):

@@ -177,7 +177,7 @@ class FleetInjector:
                 try:
                     self._set_drain(site)
                     break
-                except (mesh.PeerUnreachable, mesh.DeadlineExceeded):
+                except mesh.PeerUnreachable, mesh.DeadlineExceeded:
                     if time.monotonic() > deadline_s:
                         raise
                     time.sleep(POLL_S)

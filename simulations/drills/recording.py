@@ -44,7 +44,7 @@ def _record(pages: Sequence[str], file: IO[str], over: threading.Event) -> None:
         for page in pages:
             try:
                 _follow(page, file, over)
-            except (OSError, HTTPException):
+            except OSError, HTTPException:
                 over.wait(SILENT_S / 10)
 
 

@@ -7,7 +7,7 @@ import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import mesh
 from mesh.errors import MeshError
@@ -23,8 +23,6 @@ from topology.network.pair_report import NO_PATH, pair_reports
 RELAYS: Final = ("relay-1", "relay-2")
 #: How long a router that restarts is off.
 DOWN_S: Final = 2.0
-
-T = TypeVar("T")
 
 
 class RouterInjector:
@@ -70,7 +68,7 @@ class RoutedSites:
         self.fleet.wait_connected()
         self.fleet.wait(lambda: self.fleet.call(self.owner, _all_have_paths), "every pair of sites has a path")
 
-    def as_accounts(self, ask: Callable[[mesh.Mesh], T]) -> dict[str, T]:
+    def as_accounts[T](self, ask: Callable[[mesh.Mesh], T]) -> dict[str, T]:
         """Call `ask` with a client of each running site's own account. Returns the results by site."""
         return {
             site: self.fleet.call(site, ask, as_account=True) for site in filter(self.fleet.alive, self.fleet.sites)

@@ -14,13 +14,11 @@ import subprocess
 import sys
 import traceback
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeVar, cast
+from typing import cast
 
 import cloudpickle
 
 from simulations.processes import DrillError
-
-T = TypeVar("T")
 
 
 class CallProcess:
@@ -43,7 +41,7 @@ class CallProcess:
         """Whether the process runs."""
         return self._process.poll() is None
 
-    def call(self, function: Callable[[], T], timeout_s: float = 120.0) -> T:
+    def call[T](self, function: Callable[[], T], timeout_s: float = 120.0) -> T:
         """Run `function` in the subprocess, by pickling, and return its result. Raises what it raises, and
         DrillError.
         """

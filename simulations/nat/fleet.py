@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import mesh
 from mesh.common.address import PORT
@@ -22,8 +22,6 @@ from simulations.processes import MESH, POLL_S, DrillError, Fleet, SiteSpec
 DEVICE: Final = "cpu,threads=1,memory=1GiB,flops=50e9,bandwidth=10e9"
 #: The default deadline of every wait.
 WAIT_S: Final = 120.0
-
-T = TypeVar("T")
 
 
 class NatFleet(Fleet):
@@ -94,7 +92,7 @@ class NatFleet(Fleet):
         """The folder of the site's own models."""
         return self._home(site) / "models"
 
-    def call(
+    def call[T](
         self,
         site: str,
         function: Callable[[mesh.Mesh], T],
@@ -138,7 +136,7 @@ class NatFleet(Fleet):
         for site in sorted(names):
             self.wait(partial(self.call, site, partial(_sees, names)), f"{site} sees {', '.join(sorted(names))}")
 
-    def wait(self, holds: Callable[[], T], what: str, timeout_s: float = WAIT_S) -> T:
+    def wait[T](self, holds: Callable[[], T], what: str, timeout_s: float = WAIT_S) -> T:
         """Poll `holds()` until it is true, and return its value. A MeshError counts as false.
 
         Raises DrillError, which names `what`, on a timeout.

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from simulations.processes import DrillError
 from simulations.wide_area import enter
@@ -23,8 +23,6 @@ _CLONE_NEWNET: Final = 0x40000000
 _COMMAND_S: Final = 60.0
 #: The programs that are needed, with Debian's packages.
 _PROGRAMS: Final = {"ip": "iproute2", "tc": "iproute2", "nft": "nftables", "nsenter": "util-linux"}
-
-T = TypeVar("T")
 
 
 class NamespacesUnavailable(DrillError):
@@ -51,7 +49,7 @@ class NetworkNamespace:
         """The command-line prefix that runs a command in this namespace."""
         return (_program("nsenter"), f"--net={self._open_path()}")
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         """Call `function` in a thread inside the namespace. Its sockets, threads and processes stay there.
 
         Not for code that uses a pool of threads, as trio does: see `simulations.nat.calls`.
@@ -119,7 +117,7 @@ def _unshared() -> int:
     return os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
 
 
-def _in_thread(function: Callable[[], T]) -> T:
+def _in_thread[T](function: Callable[[], T]) -> T:
     """Call `function` in a temporary thread. Namespaces are per thread, so the caller stays in its own."""
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(function).result()

@@ -10,7 +10,7 @@ import subprocess
 from collections.abc import Callable, Iterator, Mapping
 from http.client import HTTPConnection, HTTPResponse
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from mesh.common.peer_lock import lock_holder
 from simulations.nat.calls import CallProcess
@@ -28,8 +28,6 @@ _WITH_HOSTS: Final = (
     "-c",
     'mount --bind "$0" /etc/hosts && mount --bind /dev/null /etc/resolv.conf && exec "$@"',
 )
-
-T = TypeVar("T")
 
 
 class TypedFleet(Fleet):
@@ -95,7 +93,7 @@ class TypedFleet(Fleet):
             raise DrillError(f"`mesh {arguments[0]}` at {site}: {' '.join(done.stderr.split())[-400:]}")
         return done.stdout if check else done.stdout + done.stderr
 
-    def call(self, site: str, function: Callable[[], T]) -> T:
+    def call[T](self, site: str, function: Callable[[], T]) -> T:
         """Call `function` in a Python program of the site's account."""
         with contextlib.closing(CallProcess(self._prefix(site), self._variables(site))) as program:
             return program.call(function, COMMAND_S)

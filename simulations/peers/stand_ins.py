@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import trio
 from msgspec import structs
@@ -205,10 +205,7 @@ class _HasName(Protocol):
     def name(self) -> str: ...
 
 
-_Model = TypeVar("_Model", bound=_HasName)
-
-
-def named(models: Sequence[_Model], name: str) -> _Model:
+def named[M: _HasName](models: Sequence[M], name: str) -> M:
     """Return the model of that name. Any other name stands for the first model."""
     return next((model for model in models if model.name == name), models[0])
 

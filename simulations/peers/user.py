@@ -12,7 +12,7 @@ from typing import Any
 import trio
 
 from mesh.client import aio
-from mesh.client.base import R
+from mesh.client.base import IdempotentRequest
 from mesh.daemon.jobs.rights import MEMBERS
 from mesh.errors import JobNotFound, MeshError, PlanError, RequestError
 from mesh.protocol.job_states import ENDED
@@ -97,7 +97,7 @@ class Client(aio.Mesh):
         proof = partial(self._identities.proof, self._user, site)
         return _Connection(address, VirtualCredentials(self._identities.network, self._process, proof))
 
-    def _identified(self, request: R) -> R:
+    def _identified[R: IdempotentRequest](self, request: R) -> R:
         request.request = request.request or self._chance.randbytes(12).hex()
         return request
 

@@ -40,7 +40,7 @@ class Channel:
         """Wait for the next message. Raises the child's MeshError, or DrillError if the other process has ended."""
         try:
             message = self._connection.recv()
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             raise DrillError("a process of the drill has ended unexpectedly") from None
         if isinstance(message, MeshError):
             raise message

@@ -68,7 +68,7 @@ def run_sweep(
 
 def _side_by_side(
     scenarios: Mapping[SingleLoss, MeshScenario], seed: int, tell: SweepProgress
-) -> Generator[tuple[SingleLoss, Observations], None, None]:
+) -> Generator[tuple[SingleLoss, Observations]]:
     """Yield each run as it ends. Closing the generator ends those that go on."""
     at_once = max(1, min(usable_threads(read_cgroup()), free_bytes() // _RUN_BYTES))
     waiting = deque(scenarios)

@@ -124,7 +124,7 @@ class SweepReport:
     def __str__(self) -> str:
         table = [HEAD, *map(cells, self.rows)]
         widths = [max(map(len, column)) for column in zip(*table, strict=True)]
-        lines = ("   ".join(map(str.ljust, line, widths)).rstrip() for line in table)
+        lines = ("   ".join(map(str.ljust, line, widths, strict=True)).rstrip() for line in table)
         return "\n".join([*lines_above(self), "", *lines, "", *lines_below(self)])
 
 

@@ -83,7 +83,7 @@ def layout_of(scenario: MeshScenario, settings: SimulatorSettings, seed: int, no
         # Every site joins by its neighbour on the way to the hub.
         graph: nx.Graph[str] = nx.Graph(list(links))
         graph.add_node(hub)
-        parents = dict(nx.bfs_predecessors(graph, hub))
+        parents = {child: parent for parent, child in nx.bfs_edges(graph, hub)}
         joins = {name: [parents.get(name, hub)] for name in names}
     else:
         latency_s = {(a, b): chance.uniform(*TOY_LATENCY_S) for a in names for b in names if a < b}

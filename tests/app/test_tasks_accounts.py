@@ -43,7 +43,7 @@ def refused(private, other, peer):
     ):
         try:
             found.append(attempt())
-        except (PermissionError, FileNotFoundError):  # others' processes are not to be seen
+        except PermissionError, FileNotFoundError:  # others' processes are not to be seen
             pass
     return found
 

@@ -347,8 +347,8 @@ async def test_an_exception_keeps_its_class_fields_and_message(tmp_path, program
         assert str(error.__cause__) == "[Errno 2] gone: 'a.txt'"
         assert (await raised(main.Formats, main.formats)).args == ("no row x",)
         assert (await raised(main.Frozen, main.frozen)).code == 3
-        error = await raised(urllib.error.HTTPError, main.http)
-        assert (str(error), error.code, error.headers) == ("HTTP Error 404: Not Found", 404, {"a": "b"})
+        with await raised(urllib.error.HTTPError, main.http) as error:  # it is a response too, and wants closing
+            assert (str(error), error.code, error.headers) == ("HTTP Error 404: Not Found", 404, {"a": "b"})
         error = await raised(json.JSONDecodeError, main.parse, 50_000)
         assert error.pos == len(error.doc) - 1 == 50_000
         error = await raised(subprocess.CalledProcessError, main.process, 5 * MIB)

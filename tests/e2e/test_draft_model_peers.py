@@ -76,11 +76,11 @@ def test_a_successor_that_lacks_the_draft_serves_again_after_its_restart(sites, 
         job, _ = served(client, path, draft=str(draft), sites=["b", "c"], stages=2)
         assert fleet.leave("a") == 0
         eventually(lambda: [each for site in "bc" for each in fleet.data_dir(site).glob("served/*.json")])
-        for site in "bc":
-            fleet.kill(site)
+        for name in "bc":
+            fleet.kill(name)
         draft.unlink()
-        for site in "cba":
-            fleet.start(site)
+        for name in "cba":
+            fleet.start(name)
         wait_converged(fleet, "b", CONVERGE_TIMEOUT_S)
         with mesh.connect(fleet.address("b"), token=fleet.token) as other:
             eventually(other.jobs)

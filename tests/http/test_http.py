@@ -382,7 +382,7 @@ async def test_spoilt_requests_end_by_themselves_and_break_nothing(
         try:
             with trio.fail_after(GONE_S), stream.life:
                 await TCPServer(app, config, context, ConnectionState({}), stream)
-        except* (trio.TooSlowError, AssertionError):
+        except* trio.TooSlowError, AssertionError:
             raise
         except* Exception:
             pass  # as in `serve`, where it ends the connection

@@ -61,7 +61,7 @@ def test_shares_of_query_heads_under_a_shortage_of_memory_are_the_best_of_all(
             2
             * (
                 max((n + k) * s for n, k, s in zip(h, kv_of(h, 4), each, strict=True))
-                + max(map(float.__mul__, each, map(float, c)))
+                + max(map(float.__mul__, each, map(float, c), strict=True))
             )
             for h in compositions(8, 3)
             for c in compositions(5, 3)

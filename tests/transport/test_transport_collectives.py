@@ -71,7 +71,7 @@ def test_ranks_with_arrays_get_the_bits_of_ranks_with_tensors(algorithm):
 
     expected = [*(summed(3, shape, torch.float32) for shape in shapes), noise(0, (5, 2), torch.float32)]
     for result in run(3, work, beside=algorithm is None):
-        assert all(map(torch.equal, result, expected))
+        assert all(map(torch.equal, result, expected, strict=True))
 
 
 def test_a_ring_passes_on_many_pieces(monkeypatch):

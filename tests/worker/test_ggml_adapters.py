@@ -45,7 +45,7 @@ def test_a_mixed_batch_gives_llama_servers_logits_in_any_stages(tmp_path, archit
         for start, end in ((0, len(tokens) - 1), (len(tokens) - 1, len(tokens))):
             parts = [BatchSlice(1 + at, start, end - start, 1, adapters=each) for at, each in enumerate(CHOICES)]
             logits = through(stages, parts, tokens[start:end] * len(parts))
-        assert max(map(distance, logits, expected)) < 0.02
+        assert max(map(distance, logits, expected, strict=True)) < 0.02
         assert all(np.abs(each - logits[1]).max() > 0.2 for each in (logits[0], logits[2], logits[3]))
         for stage in stages:
             stage.close()

@@ -49,7 +49,7 @@ def _balanced(stages: tuple[_Stage, ...], layers: int, slack: float) -> list[int
         return counts
 
     def total_s(counts: list[int]) -> float:
-        return math.fsum(map(mul, counts, layer_s))
+        return math.fsum(map(mul, counts, layer_s, strict=True))
 
     best = fill(math.inf)
     assert best is not None, "the stages can hold the layers"

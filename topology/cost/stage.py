@@ -455,7 +455,7 @@ def _without_sums(  # noqa: PLR0917 - the two callers differ in each
     kv_heads, columns, vocabulary = split
     parts = [stage.sharding.fractions(spans, model.vocab) for spans in zip(*split, strict=True)]
     fixed = tuple(math.ceil(stage.fixed_bytes(part, rank) / nodes[0].scale) for rank, part in enumerate(held))
-    rooms = tuple(map(_scaled_room, nodes, fixed, map(stage.memory_by_layer, held)))
+    rooms = tuple(map(_scaled_room, nodes, fixed, map(stage.memory_by_layer, held), strict=True))
     rows_s = max(model.vocab * part.vocabulary * node.row_s for part, node in zip(held, busy, strict=True))
     return Fit(
         nodes=nodes,

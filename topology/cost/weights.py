@@ -141,8 +141,10 @@ def states_by_layer(model: ModelSpec, requests: int) -> list[int]:
 @lru_cache(maxsize=1024)  # the search asks for the same shares again and again
 def memory_by_layer(model: ModelSpec, share: Share, context: int, requests: int) -> tuple[int, ...]:
     """Bytes of a shard's part of each layer, with its KV cache and its recurrent states."""
-    caches = map(add, kv_by_layer(model, share.kv_heads, context, requests), states_by_layer(model, requests))
-    return tuple(map(add, weights_by_layer(model, share), caches))
+    caches = map(
+        add, kv_by_layer(model, share.kv_heads, context, requests), states_by_layer(model, requests), strict=True
+    )
+    return tuple(map(add, weights_by_layer(model, share), caches, strict=True))
 
 
 def end_bytes(model: ModelSpec, rows: int, *, rank0: bool, first: bool, last: bool) -> int:

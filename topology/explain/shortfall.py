@@ -36,7 +36,7 @@ _LIMITS: Final[dict[str, tuple[str, str, Callable[[Candidate], float]]]] = {
     "min_tokens_per_s": ("throughput", "tokens/s", lambda c: c.rate),
     "max_price_per_hour": ("cost", "an hour", lambda c: c.price_per_hour),
 }
-_FEWEST_SITES: Final = {"objective": "fewest_sites"}
+_FEWEST_SITES: Final[dict[str, Any]] = {"objective": "fewest_sites"}
 
 
 def shortfalls(

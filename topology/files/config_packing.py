@@ -59,7 +59,7 @@ def _pattern(entry: str) -> re.Pattern[str]:
         if entry.startswith("re:"):
             return re.compile(entry[3:])
         return re.compile("|".join(fnmatch.translate(f"{a}{entry}{b}") for a in ("", "*.") for b in ("", ".*")))
-    except (re.error, OverflowError, RecursionError):
+    except re.error, OverflowError, RecursionError:
         raise FormatError("", f"{shown(entry)} is no regular expression") from None
 
 

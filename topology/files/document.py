@@ -5,15 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Annotated, Any, TypeVar, get_args
+from typing import Annotated, Any, get_args
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 from pydantic_core import PydanticCustomError
 
 from topology.constraints import nearest
 from topology.errors import TopologyError
-
-D = TypeVar("D", bound="Document")
 
 #: Characters of a wrong value that an error repeats.
 _SHOWN = 60
@@ -104,7 +102,7 @@ def refuse_both(entry: Document, key: str, other: str) -> None:
         raise FormatError(key, f"cannot stand beside {other}: leave one of them out")
 
 
-def check(kind: type[D], document: Any) -> D:
+def check[D: "Document"](kind: type[D], document: Any) -> D:
     """Validate a parsed document against the pydantic model `kind`, and return the instance.
 
     Raises FormatError, which describes the first mistake and counts the others.

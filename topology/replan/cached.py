@@ -120,7 +120,7 @@ def _permuted(missing: Sequence[Sequence[int]], counts: Sequence[int]) -> list[t
         return missing[stage][start + counts[stage]] - missing[stage][start]
 
     def total(order: tuple[int, ...]) -> int:
-        return sum(map(lacks, order, [0, *accumulate(counts[stage] for stage in order)]))
+        return sum(map(lacks, order, [0, *accumulate(counts[stage] for stage in order)], strict=False))
 
     return heapq.nsmallest(_ORDERS, permutations(range(len(counts))), key=total) if len(counts) <= _PERMUTED else []
 

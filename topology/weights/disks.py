@@ -196,7 +196,7 @@ def with_layers(snapshot: Snapshot, model: ModelSpec, layers: Mapping[str, Colle
         return replace(site, disk=replace(site.disk, copies=(*site.disk.copies, added))) if missing else site
 
     sites = tuple(map(extended, snapshot.sites))
-    return snapshot if all(map(operator.is_, sites, snapshot.sites)) else replace(snapshot, sites=sites)
+    return snapshot if all(map(operator.is_, sites, snapshot.sites, strict=True)) else replace(snapshot, sites=sites)
 
 
 def _copies(site: Site, model: str) -> list[ModelCopy]:

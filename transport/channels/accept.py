@@ -123,7 +123,7 @@ class Acceptor:
                     made.append((hello.name, self._establish(pipe, hello)))
                 elif now_ns >= deadline_ns:
                     self._drop(pipe)
-            except (FrameError, TransportError):
+            except FrameError, TransportError:
                 self._drop(pipe)
         return made
 

@@ -8,12 +8,9 @@ stretched, and order holds. Between machines the stamps mean nothing: use no del
 from __future__ import annotations
 
 from collections import deque
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class DelayLine(Generic[T]):
+class DelayLine[T]:
     """A FIFO queue that releases each item after a fixed delay. Pure: the current time is an argument."""
 
     def __init__(self, delay_s: float) -> None:

@@ -10,7 +10,6 @@ import functools
 import struct
 import time
 from collections.abc import Callable, Iterable, Mapping
-from typing import TypeVar
 
 import numpy as np
 
@@ -29,7 +28,6 @@ from transport.errors import ChannelBroken, TransportError, TransportTimeout
 from transport.waiting import Waitable, wait_any
 from transport.wire.frames import FIRST_LANE_KIND, FixedFrames
 
-Result = TypeVar("Result")
 #: An all-reduce of flat float32 arrays of one length. Takes this rank's term, the array for the sum, which may be the
 #: same one, and the timeout in seconds, or None to derive it from the links.
 RowSum = Callable[[np.ndarray, np.ndarray, float | None], None]
@@ -69,7 +67,9 @@ class Exchange:
         self._allowed: dict[int, float] = {}
         self._allowed_in = 0
 
-    def run(self, operation: int, tensor: Tensor, timeout_s: float | None, work: Callable[[], Result]) -> Result:
+    def run[Result](
+        self, operation: int, tensor: Tensor, timeout_s: float | None, work: Callable[[], Result]
+    ) -> Result:
         """Run `work` as one collective operation. Afterwards no send is pending, or all ranks have been notified of a
         failure.
 

@@ -28,7 +28,7 @@ from transport.collectives.algorithms import ALGORITHMS as _ALGORITHMS
 from transport.collectives.algorithms import down
 from transport.collectives.barrier import Pause
 from transport.collectives.choice import ONE_SHOT, MessageCosts, choose
-from transport.collectives.exchange import SUM, Exchange, Result, RowSum
+from transport.collectives.exchange import SUM, Exchange, RowSum
 from transport.collectives.shared_memory import SharedMemory, SharedMemoryUnavailable
 from transport.collectives.tensors import Tensor, host, write_back
 from transport.collectives.vendor import Look, NoVendorLibrary, VendorSums, backend_for
@@ -398,7 +398,7 @@ class Group:
         gathered = self._x.run(operation, own, timeout_s, lambda: self._gathered(own, range(self.size)))
         return [each.tobytes() for each in gathered]
 
-    def _over_memory(
+    def _over_memory[Result](
         self, operation: Callable[[Tensor, Any, Pause], Result], tensor: Tensor, target: Any, timeout_s: float | None
     ) -> Result:
         """Run an `operation` of the shared memory. Its `target` is the root rank, or the tensor for the sum."""

@@ -11,16 +11,16 @@ import importlib
 import zlib
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
 from transport.errors import ChannelBroken
 
 #: A `torch.Tensor`, or a contiguous `numpy.ndarray`.
-Tensor: TypeAlias = Any
+type Tensor = Any
 #: A `torch.dtype` or a `numpy.dtype`.
-Dtype: TypeAlias = Any
+type Dtype = Any
 
 
 @functools.cache

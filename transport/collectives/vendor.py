@@ -216,7 +216,7 @@ def _identity(device: str) -> str:
 def _read(offer: bytes) -> tuple[str, str, str]:
     try:
         return msgspec.msgpack.decode(offer[:_MAX_BYTES], type=tuple[str, str, str])
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         raise NoVendorLibrary("a rank sent no offer") from None
 
 

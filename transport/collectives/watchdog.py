@@ -64,7 +64,7 @@ class CollectiveWatchdog:
             if rank != self._rank:
                 try:
                     fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-                except (OSError, ValueError):  # the lock is held, or this rank has closed the file
+                except OSError, ValueError:  # the lock is held, or this rank has closed the file
                     continue
                 return ChannelBroken(f"collective: rank {rank} is gone")
         return TransportTimeout("collective: a rank's GPU did not answer") if time.monotonic() > deadline else None

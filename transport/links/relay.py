@@ -185,7 +185,7 @@ class Relay:
                 first_bytes=first_bytes,
                 ends_stalls=True,  # a stalled reader must not hold a connection slot
             )
-        except* (OSError, trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError, AddressError):
+        except* OSError, trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError, AddressError:
             for one in (near, far):
                 if one is not None:
                     reset_on_close(one)
@@ -209,7 +209,7 @@ class Relay:
         try:
             with scope:
                 return await _shown(near, forward.cookie)
-        except (trio.BrokenResourceError, AddressError):
+        except trio.BrokenResourceError, AddressError:
             pass
         finally:
             self._strangers.pop(scope, None)

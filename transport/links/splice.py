@@ -109,7 +109,7 @@ class SpliceLoop:
                     half_closed_s=HALF_CLOSED_S,
                 )
                 has_ended = True
-        except* (OSError, trio.BrokenResourceError, trio.TooSlowError):
+        except* OSError, trio.BrokenResourceError, trio.TooSlowError:
             pass
         finally:
             del self._pairs[scope]

@@ -50,7 +50,7 @@ def endpoint(address: bytes) -> Endpoint:
         host = address[len(_PREFIX) + _ADDRESS.size :].decode("ascii")
         if not host or not host.isprintable() or not port:
             raise ValueError
-    except (ValueError, struct.error):
+    except ValueError, struct.error:
         raise AddressError(f"not a tcp address: {address[:16]!r}; give one from TcpFabric.listen") from None
     return Endpoint(host, port, cookie)
 

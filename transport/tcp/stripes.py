@@ -83,8 +83,8 @@ class Resequencer:
         """Accept a stripe, and return its message's number. Spare stripes are dropped. Raises FrameError."""
         if body.nbytes < _HEADER.size:
             raise FrameError("a stripe cut short")
-        number: int
-        number, length, index, k = _HEADER.unpack_from(body)
+        header: tuple[int, ...] = _HEADER.unpack_from(body)
+        number, length, index, k = header
         row = bytes(body[_HEADER.size :])
         if not 1 <= k <= MAX_DATA_STRIPES or index >= k + MAX_PARITY or len(row) != _width(length, k):
             raise FrameError(f"stripe {index} of {k} with {len(row)} of {length} bytes")

@@ -71,7 +71,7 @@ class WindowReader:
         try:
             data = self._sock.getsockopt(socket.IPPROTO_TCP, option, _DARWIN.size)
             flags, mss, window_bytes, used_bytes, rtt_ms, sent, again = _DARWIN.unpack(data)
-        except (OSError, struct.error):
+        except OSError, struct.error:
             return None
         if not mss:
             return None

@@ -106,7 +106,7 @@ class UcxListener:
                     return moved
                 moved = True
                 self._welcome(self._slot.view)
-            except (UcxFailure, ucx.UCXError, ValueError, struct.error):
+            except UcxFailure, ucx.UCXError, ValueError, struct.error:
                 pass  # not a hello, or from somebody who cannot be reached: nothing to answer
 
     def _welcome(self, view: memoryview) -> None:

@@ -96,5 +96,5 @@ def _version(folder: Path) -> tuple[int, ...]:
     try:
         printed = subprocess.run(command, capture_output=True, timeout=_VERSION_TIMEOUT_S, check=True).stdout
         return tuple(map(int, printed.split(b".")[:2]))
-    except (OSError, ValueError, subprocess.SubprocessError):
+    except OSError, ValueError, subprocess.SubprocessError:
         return ()

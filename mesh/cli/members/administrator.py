@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from mesh.cli.frame import note
 from mesh.client.admin import Admin
@@ -11,8 +11,6 @@ from mesh.client.blocking import Job, Mesh
 from mesh.errors import IdentityError, NotAllowed
 from mesh.protocol.values import JobStatus
 from mesh.rpc.credentials import has_token
-
-T = TypeVar("T")
 
 #: How long a command's token is valid. It never leaves the process.
 TOKEN_S: Final = 300.0
@@ -25,7 +23,7 @@ class Administrator:
         self._mesh, self._verb = mesh, verb
         self._token: str | None = None
 
-    def call(self, act: Callable[[str | None], T]) -> T:
+    def call[T](self, act: Callable[[str | None], T]) -> T:
         """Return `act(token)`, where None means the user's own credentials. Raises MeshError."""
         try:
             return act(self._token)
@@ -45,7 +43,7 @@ class Administrator:
         note("acting as the cluster's administrator")
         return act(self._token)
 
-    def at(self, address: str, act: Callable[[Mesh], T]) -> T:
+    def at[T](self, address: str, act: Callable[[Mesh], T]) -> T:
         """As `call`, with a client of the peer at `address`."""
 
         def connected(token: str | None) -> T:

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 #: After this long at the prompt a chat stops holding its model, whose keep-alive then begins.
 HOLD_S: Final = 30.0
 
-J = TypeVar("J")
 
-
-class ChatHold(Generic[J]):
+class ChatHold[J]:
     """A chat's submission of `job`. `release(job)` takes it back, and `acquire()` makes a new one."""
 
     def __init__(self, job: J, *, acquire: Callable[[], J], release: Callable[[J], None]) -> None:

@@ -153,7 +153,7 @@ def _started_with(peer: RunningPeer) -> tuple[list[str], dict[str, str], str]:
         process = psutil.Process(peer.pid)
         words = process.cmdline()
         return words[words.index("up") + 1 :], process.environ(), process.cwd()
-    except (psutil.Error, ValueError):
+    except psutil.Error, ValueError:
         raise ConfigError(f"the options of {peer.site} cannot be read while it runs: `mesh down` first") from None
 
 

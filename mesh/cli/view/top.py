@@ -82,7 +82,7 @@ def _owns_terminal() -> bool:
     """Whether the keys are this command's: not in the background, and not in a pipe to a pager."""
     try:
         return sys.stdin is not None and sys.stdout.isatty() and os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -366,7 +366,7 @@ class Mesh(FailoverClient):
         """
         await self._ask("Drain", pb.DrainRequest(drained=drained), "drain", anywhere=False)
 
-    def logs(self, last: int = 100, *, follow: bool = False, level: str = "") -> AsyncGenerator[LogMessage, None]:
+    def logs(self, last: int = 100, *, follow: bool = False, level: str = "") -> AsyncGenerator[LogMessage]:
         """Read the peer's log.
 
         Args:
@@ -379,7 +379,7 @@ class Mesh(FailoverClient):
         """
         return read_messages(self._connection, "Logs", pb.LogsRequest(last=last, follow=follow, level=level))
 
-    def events(self, last: int = 100, *, follow: bool = False) -> AsyncGenerator[Event, None]:
+    def events(self, last: int = 100, *, follow: bool = False) -> AsyncGenerator[Event]:
         """Read what has happened in the mesh, as the peer saw it: sites that joined, jobs that recovered, and so on.
 
         Args:
@@ -444,7 +444,7 @@ class Job(Handle):
         self._last = await self.mesh._fetch_status(self.id)
         return self._last
 
-    async def watch(self, timeout_s: float = WAIT_S) -> AsyncGenerator[JobStatus, None]:
+    async def watch(self, timeout_s: float = WAIT_S) -> AsyncGenerator[JobStatus]:
         """Follow the job until it ends.
 
         Args:
@@ -479,7 +479,7 @@ class Job(Handle):
             pass
         return self
 
-    async def until_ready(self, timeout_s: float | None = None) -> AsyncGenerator[JobStatus, None]:
+    async def until_ready(self, timeout_s: float | None = None) -> AsyncGenerator[JobStatus]:
         """Follow the job until it is ready, for example to draw a progress bar.
 
         Args:

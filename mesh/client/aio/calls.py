@@ -139,9 +139,7 @@ class FailoverClient(ClientBase):
                 return status
         raise watch_ended(job, self.address)
 
-    async def _watch(
-        self, job: str, deadline_s: float, *, per_attempt: bool = False
-    ) -> AsyncGenerator[JobStatus, None]:
+    async def _watch(self, job: str, deadline_s: float, *, per_attempt: bool = False) -> AsyncGenerator[JobStatus]:
         """Yield a job's current status and then every change, from whichever peer answers.
 
         `deadline_s` is for the whole watch, or with `per_attempt` the time that each peer has, as for `_ask`.
@@ -169,7 +167,7 @@ class FailoverClient(ClientBase):
 
     async def _watch_at_peer(
         self, job: str, left_s: float | None, deadline_s: float, pings: Pings
-    ) -> AsyncGenerator[JobStatus, None]:
+    ) -> AsyncGenerator[JobStatus]:
         """Yield a job's statuses from the current peer for `left_s`, or if that is None for as long as a call may take.
 
         An error names the caller's `deadline_s`.
@@ -188,7 +186,7 @@ class FailoverClient(ClientBase):
         except grpc.RpcError as error:
             raise connection.error(error, f"the state of job {job}", deadline_s, begun=has_begun) from None
 
-    async def _poll(self, job: str, deadline_s: float) -> AsyncGenerator[JobStatus, None]:
+    async def _poll(self, job: str, deadline_s: float) -> AsyncGenerator[JobStatus]:
         """Yield a job's statuses by asking again and again, for a peer that has no slot for another watcher."""
         until = runtime.now() + deadline_s
         previous = None
@@ -202,7 +200,7 @@ class FailoverClient(ClientBase):
             await runtime.sleep(POLL_S)
 
 
-async def read_messages(connection: Connection, method: str, request: pb.LogsRequest) -> AsyncGenerator[Any, None]:
+async def read_messages(connection: Connection, method: str, request: pb.LogsRequest) -> AsyncGenerator[Any]:
     """Yield a peer's log messages or events. Each peer has its own, so this call does not fail over."""
     try:
         with closing(await runtime.open_stream(connection, method, request)) as replies:

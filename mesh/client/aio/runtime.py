@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import trio
 from trio.lowlevel import in_trio_task
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from mesh.errors import MeshError
     from mesh.rpc.channel import Connection
 
-ReplyStream: TypeAlias = trio_bridge.ReplyStream[Any] | asyncio_bridge.ReplyStream
+type ReplyStream = trio_bridge.ReplyStream[Any] | asyncio_bridge.ReplyStream
 
 
 def now() -> float:

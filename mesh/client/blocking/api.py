@@ -367,7 +367,7 @@ class Mesh(FailoverClient):
         """
         self._ask("Drain", pb.DrainRequest(drained=drained), "drain", anywhere=False)
 
-    def logs(self, last: int = 100, *, follow: bool = False, level: str = "") -> Generator[LogMessage, None, None]:
+    def logs(self, last: int = 100, *, follow: bool = False, level: str = "") -> Generator[LogMessage]:
         """Read the peer's log.
 
         Args:
@@ -380,7 +380,7 @@ class Mesh(FailoverClient):
         """
         return read_messages(self._connection, "Logs", pb.LogsRequest(last=last, follow=follow, level=level))
 
-    def events(self, last: int = 100, *, follow: bool = False) -> Generator[Event, None, None]:
+    def events(self, last: int = 100, *, follow: bool = False) -> Generator[Event]:
         """Read what has happened in the mesh, as the peer saw it: sites that joined, jobs that recovered, and so on.
 
         Args:
@@ -445,7 +445,7 @@ class Job(Handle):
         self._last = self.mesh._fetch_status(self.id)
         return self._last
 
-    def watch(self, timeout_s: float = WAIT_S) -> Generator[JobStatus, None, None]:
+    def watch(self, timeout_s: float = WAIT_S) -> Generator[JobStatus]:
         """Follow the job until it ends.
 
         Args:
@@ -480,7 +480,7 @@ class Job(Handle):
             pass
         return self
 
-    def until_ready(self, timeout_s: float | None = None) -> Generator[JobStatus, None, None]:
+    def until_ready(self, timeout_s: float | None = None) -> Generator[JobStatus]:
         """Follow the job until it is ready, for example to draw a progress bar.
 
         Args:

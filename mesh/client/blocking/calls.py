@@ -138,7 +138,7 @@ class FailoverClient(ClientBase):
                 return status
         raise watch_ended(job, self.address)
 
-    def _watch(self, job: str, deadline_s: float, *, per_attempt: bool = False) -> Generator[JobStatus, None, None]:
+    def _watch(self, job: str, deadline_s: float, *, per_attempt: bool = False) -> Generator[JobStatus]:
         """Yield a job's current status and then every change, from whichever peer answers.
 
         `deadline_s` is for the whole watch, or with `per_attempt` the time that each peer has, as for `_ask`.
@@ -164,9 +164,7 @@ class FailoverClient(ClientBase):
             for status in statuses:
                 yield status
 
-    def _watch_at_peer(
-        self, job: str, left_s: float | None, deadline_s: float, pings: Pings
-    ) -> Generator[JobStatus, None, None]:
+    def _watch_at_peer(self, job: str, left_s: float | None, deadline_s: float, pings: Pings) -> Generator[JobStatus]:
         """Yield a job's statuses from the current peer for `left_s`, or if that is None for as long as a call may take.
 
         An error names the caller's `deadline_s`.
@@ -185,7 +183,7 @@ class FailoverClient(ClientBase):
         except grpc.RpcError as error:
             raise connection.error(error, f"the state of job {job}", deadline_s, begun=has_begun) from None
 
-    def _poll(self, job: str, deadline_s: float) -> Generator[JobStatus, None, None]:
+    def _poll(self, job: str, deadline_s: float) -> Generator[JobStatus]:
         """Yield a job's statuses by asking again and again, for a peer that has no slot for another watcher."""
         until = runtime.now() + deadline_s
         previous = None
@@ -199,7 +197,7 @@ class FailoverClient(ClientBase):
             runtime.sleep(POLL_S)
 
 
-def read_messages(connection: Connection, method: str, request: pb.LogsRequest) -> Generator[Any, None, None]:
+def read_messages(connection: Connection, method: str, request: pb.LogsRequest) -> Generator[Any]:
     """Yield a peer's log messages or events. Each peer has its own, so this call does not fail over."""
     try:
         with closing(runtime.open_stream(connection, method, request)) as replies:

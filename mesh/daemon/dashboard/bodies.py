@@ -41,5 +41,5 @@ def read_body(call: AuthenticatedRequest) -> Any:
         raise BodyTooLarge(f"the body has {len(call.body)} bytes: the most is {MAX_BODY_BYTES}")
     try:
         return json.loads(call.body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None

@@ -5,20 +5,19 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Iterable, Iterator
 from contextlib import suppress
 from itertools import groupby
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
 from mesh.wire.v1 import peer_pb2
 
-_T = TypeVar("_T")
 #: The most events in a batch, after which other tasks get their turn.
 MAX_EVENTS: Final = 256
 #: A larger event, such as one with a prompt's log probabilities, travels alone.
 MAX_JOINED_BYTES: Final = 4096
 
 
-async def next_batch(channel: trio.MemoryReceiveChannel[_T]) -> list[_T]:
+async def next_batch[T](channel: trio.MemoryReceiveChannel[T]) -> list[T]:
     """Wait for an item, and return it with those that are queued behind it. Empty at the channel's end."""
     batch = []
     with suppress(trio.WouldBlock, trio.EndOfChannel):
@@ -30,7 +29,7 @@ async def next_batch(channel: trio.MemoryReceiveChannel[_T]) -> list[_T]:
 
 async def with_joined_tokens(
     channel: trio.MemoryReceiveChannel[peer_pb2.WorkerEvent],
-) -> AsyncGenerator[peer_pb2.WorkerEvent, None]:
+) -> AsyncGenerator[peer_pb2.WorkerEvent]:
     """Yield a channel's events in order. Adjacent tokens of a worker become one event with `more_tokens`."""
     while batch := await next_batch(channel):
         for event in batch if len(batch) == 1 else _joined(batch):

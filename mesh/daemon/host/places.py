@@ -263,6 +263,6 @@ def _forms(address: str) -> tuple[str, ...]:
     host, port = split_address(address)
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return (address,)
     return tuple(dict.fromkeys((address, *(join_address(str(each[4][0]), port) for each in found))))

@@ -394,7 +394,7 @@ class WorkerPool:
         lacks = event if isinstance(event, FetchEvent) else None
         try:
             self._events.send_nowait(PoolEvent(worker.job, message, timed, lacks))
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             pass  # nobody listens to this pool any more
 
     async def _close(self) -> None:

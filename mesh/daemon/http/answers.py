@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import secrets
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from mesh.daemon.http.choice import ChoiceState, Piece
 from mesh.daemon.http.errors import described
@@ -13,8 +13,6 @@ from mesh.daemon.http.events import Event, Framing, comment, server_sent
 from mesh.daemon.http.tool_calls import ToolCall
 from mesh.models.text.reasoning import ReasoningText
 from mesh.wire.v1 import mesh_pb2
-
-T = TypeVar("T")
 
 OPENAI_STREAM = Framing(server_sent, described, idle=comment, end="data: [DONE]\n\n")
 #: Client libraries hide comments, so a program's timeout between chunks needs chunks, also within a long tool call.
@@ -161,7 +159,7 @@ def chat_logprobs(choice: ChoiceState) -> list[dict[str, Any]]:
     return [{**_logprob(own), "top_logprobs": list(map(_logprob, top))} for own, *top in new]
 
 
-def _or_none(own: mesh_pb2.Logprob, value: T) -> T | None:
+def _or_none[T](own: mesh_pb2.Logprob, value: T) -> T | None:
     """`value`, or None for a prompt's first token, which has no log probability."""
     return None if math.isnan(own.logprob) else value
 

@@ -189,7 +189,7 @@ class ChunkedWriter:
         try:
             async with self._lock:
                 await self._stream.send_all(chunk)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             pass
 
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Itera
 from contextlib import aclosing, contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import msgspec
 import trio
@@ -60,8 +60,7 @@ _PROMPTS = {
 RouteOf = Callable[[str, Caller], Awaitable[Route]]
 #: Finds the Modelfile of a name: see `mesh.daemon.services.modelfiles.Modelfiles.of`.
 ModelfileOf = Callable[[str, Caller, str], Awaitable[Modelfile | None]]
-Events = AsyncGenerator[mesh_pb2.GenerateEvent, None]
-T = TypeVar("T")
+Events = AsyncGenerator[mesh_pb2.GenerateEvent]
 
 
 class Read(Protocol):
@@ -137,7 +136,7 @@ def keep_alive_as(response: ApiResponse, call: AuthenticatedRequest, *, streams:
     """
     try:
         envelope = msgspec.json.decode(call.body, type=_Envelope, strict=False)
-    except (ValueError, RecursionError, msgspec.DecodeError):
+    except ValueError, RecursionError, msgspec.DecodeError:
         return  # the helper says what is wrong
     response.model = (envelope.model or "")[:_MAX_ECHOED]
     if streams if envelope.stream is None else envelope.stream:
@@ -360,7 +359,7 @@ class ApiHandlers:
         last = response.last(usage=routed.body["usage"])
         await writer.write("".join(framing.event(document, "") for document in last))
 
-    async def _pool(
+    async def _pool[T](
         self, routed: RoutedRequest, call: AuthenticatedRequest, convert: Callable[[mesh_pb2.PooledOutput], T]
     ) -> tuple[list[T], int]:
         """Run a pooling request. Returns the results in input order, and the total number of input tokens.

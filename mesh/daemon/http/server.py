@@ -247,7 +247,7 @@ async def _bound(bind: str) -> socket.socket:
             found = await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except ValueError as error:
         raise ConfigError(f"http={bind}: {error}") from None
-    except (OSError, trio.TooSlowError):
+    except OSError, trio.TooSlowError:
         raise ConfigError(f"http={bind}: host {host!r} is not known to the resolver; give an address") from None
     family, kind, protocol, _, where = found[0]
     listener = socket.socket(family, kind, protocol)

@@ -106,7 +106,7 @@ def default_gateway() -> str | None:
         return gateway_of_bsd(
             subprocess.run(command, capture_output=True, text=True, timeout=_ROUTE_S, check=False).stdout
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 import trio
@@ -29,8 +29,6 @@ from mesh.rpc.client_bridge import ReplyStream, unary
 from mesh.rpc.credentials import Credentials
 from mesh.rpc.patience import IMPATIENT, PATIENT, Pings
 from mesh.wire.v1 import identity_pb2, identity_pb2_grpc, peer_pb2, peer_pb2_grpc
-
-M = TypeVar("M")
 
 #: The timeout of quick calls (start, stop, release), which are answered from memory or once a worker has let go.
 CALL_DEADLINE_S = 10.0
@@ -354,7 +352,7 @@ class RemotePeer(Connection):
         await self.check_place()
         messages: ReplyStream[Any] = ReplyStream(self.begin(method, request))
 
-        async def iterate() -> AsyncGenerator[Any, None]:
+        async def iterate() -> AsyncGenerator[Any]:
             nonlocal messages
             retries = _Retries(STREAM_BUSY_S)
             while True:
@@ -373,13 +371,13 @@ class RemotePeer(Connection):
             finally:
                 messages.close()
 
-    async def _next_report(self, messages: ReplyStream[M], what: str) -> M | None:
+    async def _next_report[M](self, messages: ReplyStream[M], what: str) -> M | None:
         """As `_receive`, for a call that may last for days: each report renews its deadline."""
         with trio.move_on_after(PREPARE_DEADLINE_S):
             return await self._receive(messages, what)
         raise DeadlineExceeded(f"the peer at {self.address} reported no progress for {PREPARE_DEADLINE_S:.0f} s")
 
-    async def _receive(self, messages: ReplyStream[M], what: str) -> M | None:
+    async def _receive[M](self, messages: ReplyStream[M], what: str) -> M | None:
         try:
             return await messages.receive()
         except grpc.RpcError as error:

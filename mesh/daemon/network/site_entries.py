@@ -136,7 +136,7 @@ def _device(entry: Mapping[str, Any], load: Mapping[str, Any], held: tuple[Held,
     free = as_mapping(load.get("free")).get(entry["name"], entry["free_bytes"])
     slowdown = as_mapping(load.get("slowdown")).get(entry["name"], 1.0)
     read = convert({**entry, "free_bytes": free, "slowdown": slowdown}, _PublishedDevice)
-    fields = asdict(read) | {
+    fields: dict[str, Any] = asdict(read) | {
         "memory_bytes": int(read.memory_bytes),
         "free_bytes": int(min(read.memory_bytes, read.free_bytes)),
         "decoding": {dtype: Decoding(**asdict(each)) for dtype, each in read.decoding.items()},

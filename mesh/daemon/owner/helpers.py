@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -47,7 +47,6 @@ from topology.model import ModelSpec
 from topology.recovery.mirror_offer import MirrorOffer
 from topology.replan.measured import MeasuredRing
 
-_R = TypeVar("_R")
 #: How many of a prompt's last tokens are context for detokenising the first new token. This exceeds the longest run of
 #: special tokens in any chat template.
 _PROMPT_END = 256
@@ -94,7 +93,7 @@ class Helpers:
         found = await self._prompt(TokenizePrompt(str(folder), request.SerializeToString()))
         return mesh_pb2.Tokenized.FromString(found)
 
-    async def _prompt(self, request: HelperRequest[_R]) -> _R:
+    async def _prompt[R](self, request: HelperRequest[R]) -> R:
         return await self._insist(request, RequestError, "this prompt could not be turned into tokens")
 
     async def read(
@@ -188,10 +187,10 @@ class Helpers:
         failure = f"the text of request {stream} cannot be written"
         return TextStream(lambda request: self._insist(request, RequestError, failure), folder, stream, prompt, shown)
 
-    async def _ask(self, request: HelperRequest[_R]) -> _R:
+    async def _ask[R](self, request: HelperRequest[R]) -> R:
         return request.result(_checked(await self._call(request)))
 
-    async def _insist(self, request: HelperRequest[_R], blamed: type[Exception], failure: str) -> _R:
+    async def _insist[R](self, request: HelperRequest[R], blamed: type[Exception], failure: str) -> R:
         """Ask a helper, and another if that one dies. Raises `blamed`, with the text `failure`, if none answers."""
         for _ in range(_TRIES):
             try:

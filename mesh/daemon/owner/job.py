@@ -267,7 +267,7 @@ class OwnedJob(RingSet):
     def _cancel_reason(self) -> str:
         return "" if self.withdrawn or self.held else UNLOADED
 
-    async def watch(self) -> AsyncGenerator[mesh_pb2.JobStatus, None]:
+    async def watch(self) -> AsyncGenerator[mesh_pb2.JobStatus]:
         """Yield the job's current status, and then each new status, until the job has ended."""
         last = None
         while True:

@@ -28,7 +28,7 @@ def split(plan: Plan, snapshot: Snapshot) -> list[Plan]:
     added = [after - before for before, after in pairwise(prices)]
     first = _priced(replace(first, why=why), max(0.0, plan.predicted.price_per_hour - sum(added)))
     bare = (replace(ring, why=("a further ring of the model",), pareto=(), alternatives=()) for ring in others)
-    return [replace(ring, share=1.0) for ring in (first, *map(_priced, bare, added))]
+    return [replace(ring, share=1.0) for ring in (first, *map(_priced, bare, added, strict=True))]
 
 
 def joined(rings: Sequence[Plan], *, asked: int | str | None = None) -> Plan:

@@ -203,7 +203,7 @@ def _input_on_mac_s() -> float:
     try:
         command = ["ioreg", "-c", "IOHIDSystem"]
         listing = subprocess.run(command, capture_output=True, timeout=ASK_S, check=False).stdout
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return 0.0
     return hid_idle_s(listing.decode(errors="replace"))
 

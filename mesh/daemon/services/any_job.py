@@ -17,7 +17,7 @@ import json
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, aclosing, suppress
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 import trio
@@ -56,7 +56,6 @@ REFRESH_S = 0.05
 #: The timeout for notifying a job's owner that a client has gone. Without that, the request waits for it in vain.
 ABANDON_S = 2.0
 
-T = TypeVar("T")
 
 #: How long after a site's start a job may take to notice it and to get a plan.
 RETURN_S = 20.0
@@ -343,7 +342,7 @@ class AnyJob:
         credentials = self._forwarding_credentials(site, caller, credential)
         return Connection(self._view.address(site), credentials, pings, rtt_s=self._view.round_trip_s(site))
 
-    async def ask(
+    async def ask[T](
         self, job: str, caller: Caller, credential: str, call: Callable[[Connection | None], Awaitable[T]]
     ) -> T:
         """Run `call` with a connection to the job's owner, or with None if this peer owns the job. Returns its result.
@@ -364,7 +363,7 @@ class AnyJob:
 
     async def watch(
         self, request: mesh_pb2.JobRef, caller: Caller, credential: str
-    ) -> AsyncGenerator[mesh_pb2.JobStatus, None]:
+    ) -> AsyncGenerator[mesh_pb2.JobStatus]:
         """Yield a job's status after every change, also across a change of owner."""
         search = OwnerSearch(request.job, owners=self)
         while True:
@@ -379,7 +378,7 @@ class AnyJob:
 
     async def _watch_present_owner(
         self, request: mesh_pb2.JobRef, caller: Caller, credential: str, pings: Pings
-    ) -> AsyncGenerator[mesh_pb2.JobStatus, None]:
+    ) -> AsyncGenerator[mesh_pb2.JobStatus]:
         """Yield a job's statuses from its present owner. Raises an error in `LOST` when that owner is gone."""
         owner = await self._connect_to_owner(request.job, caller, credential, pings)
         if owner is None:
@@ -442,7 +441,7 @@ class AnyJob:
 
     async def generate(
         self, request: mesh_pb2.GenerateRequest, caller: Caller, credential: str, *, may_switch: bool = False
-    ) -> AsyncGenerator[mesh_pb2.GenerateEvent, None]:
+    ) -> AsyncGenerator[mesh_pb2.GenerateEvent]:
         """Yield the events of one request. A request with an id resumes at the successor if the job's owner is lost.
 
         Closing the iterator means that the client has gone, and normally ends the request at the owner too. The request
@@ -489,7 +488,7 @@ class AnyJob:
                     await search.wait_to_retry(error)
                 request.received[:] = received
                 direct_events = None
-        except (GeneratorExit, trio.Cancelled):
+        except GeneratorExit, trio.Cancelled:
             if request.request and not was_forwarded and direct_events is None and not self._registry.closing:
                 abandoned = mesh_pb2.RequestRef(job=request.job, request=request.request, at_once=not may_switch)
                 with trio.move_on_after(ABANDON_S, shield=True), suppress(MeshError):
@@ -547,7 +546,7 @@ class AnyJob:
 
         return await self.ask(request.job, caller, credential, call)
 
-    async def _forward(self, owner: Connection, method: str, request: Any) -> AsyncGenerator[Any, None]:
+    async def _forward(self, owner: Connection, method: str, request: Any) -> AsyncGenerator[Any]:
         """Forward a call to the job's owner and yield its answers. The end of either call ends the other.
 
         Raises JobMoved once the job has another owner.

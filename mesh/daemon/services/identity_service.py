@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import wraps
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import trio
 
@@ -25,7 +25,6 @@ from mesh.identity.invitation import MAX_ADDRESSES
 from mesh.identity.users.quota import Quota
 from mesh.wire.v1 import identity_pb2 as pb
 
-T = TypeVar("T")
 #: The servicer, a request and its call; returns the reply.
 Handler = Callable[[Any, Any, CallContext], Awaitable[Any]]
 #: The default validity: an hour for an invitation, thirty days for a token.
@@ -205,7 +204,7 @@ class IdentityServicer:
             revoked_sites=sorted(document.revoked.values()),
         )
 
-    async def _ask(self, act: Callable[[Authority], T]) -> T:
+    async def _ask[T](self, act: Callable[[Authority], T]) -> T:
         authority = self._cluster.authority
         if authority is None:
             raise NotAllowed(self._elsewhere())

@@ -21,7 +21,7 @@ import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import aclosing, contextmanager, suppress
 from functools import partial
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 import trio
 
@@ -60,13 +60,11 @@ MAX_CONSTRAINTS_CHARACTERS = 1 << 18
 #: How long the reply to `Cancel` waits for the change to reach the disk.
 STORED_S = 2.0
 
-T = TypeVar("T")
-
 
 class Read(Protocol):
     """Reads buffered log messages or events. See `mesh.app.messages.MessageLog.read`."""
 
-    def __call__(self, last: int, *, follow: bool) -> AsyncGenerator[dict[str, Any], None]: ...
+    def __call__(self, last: int, *, follow: bool) -> AsyncGenerator[dict[str, Any]]: ...
 
 
 class LocalPeer(Protocol):
@@ -512,20 +510,20 @@ class MeshServicer:
         return user_of(self._caller(context.invocation_metadata()), self._view.site)
 
 
-async def _encode_document(
+async def _encode_document[T](
     value: T, to_dict: Callable[[T], dict[str, Any]] = lambda value: cast("dict[str, Any]", value)
 ) -> mesh_pb2.Document:
     """Encode a document as JSON in a thread, because a large mesh's documents are long."""
     return await trio.to_thread.run_sync(lambda: mesh_pb2.Document(json=json.dumps(to_dict(value))))
 
 
-async def _as_documents(messages: AsyncGenerator[dict[str, Any], None]) -> AsyncGenerator[mesh_pb2.Document, None]:
+async def _as_documents(messages: AsyncGenerator[dict[str, Any]]) -> AsyncGenerator[mesh_pb2.Document]:
     async with aclosing(messages):
         async for message in messages:
             yield mesh_pb2.Document(json=json.dumps(message))
 
 
-async def _send_all(replies: AsyncGenerator[Any, None], context: CallContext) -> None:
+async def _send_all(replies: AsyncGenerator[Any], context: CallContext) -> None:
     """Stream the replies to the client, and close their generator however the call ends."""
     async with aclosing(replies):
         async for reply in replies:
@@ -565,7 +563,7 @@ def _parse_object(text: str, what: str) -> dict[str, Any]:
         raise RequestError(f"{what} have at most {MAX_CONSTRAINTS_CHARACTERS} characters of JSON")
     try:
         document = json.loads(text or "{}")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         document = None
     if not isinstance(document, dict):
         raise RequestError(f"{what} must be a JSON object")

@@ -216,5 +216,5 @@ def _read_fetched(file: Path) -> dict[str, _Fetched]:
     """A missing or damaged file is an empty cache: each site sends its Modelfile again."""
     try:
         return decode(file.read_bytes(), dict[str, _Fetched])
-    except (OSError, Malformed):
+    except OSError, Malformed:
         return {}

@@ -73,7 +73,7 @@ class Lender:
             self.terms = LendingTerms(stored.hours, stored.give_way)
         except FileNotFoundError:
             self.terms = LendingTerms()
-        except (OSError, Malformed, ConfigError):
+        except OSError, Malformed, ConfigError:
             raise ConfigError(f"{self._path} cannot be read: delete it, and run `mesh lend` again") from None
 
     @property

@@ -73,7 +73,7 @@ class UsageKeeper:
             try:
                 for counted_at, record in decode_json(path.read_bytes(), _DayFile).sites.items():
                     self._ledger.merge(date.fromisoformat(path.stem), counted_at, record)
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 logger.warning("%s cannot be read, so `mesh usage` leaves it out", path)
         self._ledger.unsaved.clear()
 

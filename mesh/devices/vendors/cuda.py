@@ -93,7 +93,7 @@ def _driver() -> int:
     version = ctypes.c_int()
     try:
         return 0 if ctypes.CDLL("libcuda.so.1").cuDriverGetVersion(ctypes.byref(version)) else version.value
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return 0
 
 
@@ -122,7 +122,7 @@ def _query(field: str, *options: str) -> str:
         done = subprocess.run(
             command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_SMI_TIMEOUT_S, check=True
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""
     return done.stdout.decode(errors="replace")
 

@@ -30,7 +30,7 @@ def vram_bytes(pci_id: str, figure: str = "total", root: Path = Path("/")) -> in
     """The "total" or "used" VRAM of a GPU, as the amdgpu driver reports it; None if the GPU has another driver."""
     try:
         return int((root / "sys/bus/pci/devices" / pci_id / f"mem_info_vram_{figure}").read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

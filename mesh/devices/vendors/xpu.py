@@ -18,7 +18,7 @@ def find(torch: Any) -> list[Hardware]:
         total = int(properties.total_memory)
         try:
             free = int(backend.mem_get_info(index)[0])
-        except (AttributeError, RuntimeError):
+        except AttributeError, RuntimeError:
             free = total
         found.append(
             Hardware(

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Annotated, Any, Final, NamedTuple, TypeVar, cast
+from typing import Annotated, Any, Final, NamedTuple, cast
 
 import msgpack
 import msgspec
@@ -59,7 +59,6 @@ __all__ = [
     "pack_sender",
 ]
 
-_T = TypeVar("_T")
 
 MAGIC = b"ISTM"
 VERSION = 4
@@ -254,7 +253,7 @@ def _message(packed: bytes) -> Message | None:
     return Rumour(Claim(site, address, STATES[rank], incarnation, accuser, proof), news)
 
 
-def _read(fields: Any, kind: type[_T], required: int) -> _T:
+def _read[T](fields: Any, kind: type[T], required: int) -> T:
     """Build the named tuple `kind` from a list of at least `required` fields. Raises Malformed."""
     if type(fields) is not list or len(fields) < required:
         raise Malformed("not a list of the right length")

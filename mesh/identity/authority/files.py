@@ -24,7 +24,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, NotRequired, TypedDict, TypeVar
+from typing import TYPE_CHECKING, NotRequired, TypedDict
 
 from mesh.common.codec import Malformed, convert, decode_json
 from mesh.common.stored_formats import check_folder
@@ -40,8 +40,6 @@ from mesh.identity.sealing.gossip_keys import Keyring, commitment
 
 if TYPE_CHECKING:
     from mesh.identity.site import SiteIdentity
-
-_T = TypeVar("_T")
 
 
 class SiteRecord(TypedDict):
@@ -230,10 +228,10 @@ class AuthorityFiles:
         for site, held in register["sites"].items():
             yield IssuedCertificate(site, bytes.fromhex(held["fingerprint"]), held["not_before_s"], held["revoked"])
 
-    def read_json(self, name: str, kind: type[_T]) -> _T:
+    def read_json[T](self, name: str, kind: type[T]) -> T:
         """Read a file of plain lists and dicts. Raises ConfigError if it is missing or damaged."""
         try:
-            document: _T = decode_json(self.files.read(name))
+            document: T = decode_json(self.files.read(name))
             convert(document, kind)  # only a check: the keys of a later release must be written back
         except Malformed:
             raise ConfigError(f"{self.folder / name}: damaged; restore it from a backup") from None

@@ -155,7 +155,7 @@ def _renew_if_invalid(member: SiteIdentity, authority: Authority, now: float) ->
     """Renew a certificate that is not valid by the clock, as the authority's own start does."""
     try:
         member.certificate.check_time(now)
-    except (Expired, NotYetValid):
+    except Expired, NotYetValid:
         authority.record([member.certificate])  # the site may have joined after the backup
         member.renewed(authority.reissue(member.csr(), now), now)
 

@@ -23,7 +23,7 @@ import hmac
 import struct
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Hashable
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -39,9 +39,6 @@ from mesh.identity.limit import Limit
 from mesh.identity.sealing.holder import KeyHolder
 from mesh.identity.sealing.replay import Once, ReplayGuard
 from mesh.identity.users.proofs import SKEW_S
-
-K = TypeVar("K", bound=Hashable)
-V = TypeVar("V")
 
 SEALED, HELLO, WHO = 1, 2, 3
 GOSSIP_KEY_ID_BYTES = 4
@@ -321,7 +318,7 @@ class SiteSealer:
             return self._directory.learn(der, wall)
         except KeyRevoked as error:
             raise Revoked(str(error)) from None
-        except (NotYetValid, Expired):
+        except NotYetValid, Expired:
             return self._identity.anchor.check(der, None)  # `_check_clock` distinguishes skew from expiry
         except IdentityError as error:
             raise Forged(str(error)) from None
@@ -375,7 +372,7 @@ def _nonce(counter: bytes) -> bytes:
     return bytes(12 - COUNTER_BYTES) + counter
 
 
-class _Recent(OrderedDict[K, V]):
+class _Recent[K: Hashable, V](OrderedDict[K, V]):
     """A dict of bounded size that evicts the least recently written entry."""
 
     def __init__(self, maximum: int) -> None:

@@ -10,7 +10,7 @@ import hmac
 from collections import OrderedDict
 from collections.abc import Callable
 from hashlib import sha256
-from typing import Annotated, Generic, NamedTuple, Protocol, TypeVar
+from typing import Annotated, NamedTuple, Protocol
 
 from mesh.common.codec import encode
 from mesh.identity.certificate import Anchor
@@ -47,9 +47,6 @@ class Credential(Protocol):
     def fingerprint(self) -> bytes: ...
 
 
-C = TypeVar("C", bound=Credential)
-
-
 class CredentialHolder:
     """Signs proofs of possession with the private key of one credential (a certificate or token, as bytes).
 
@@ -81,7 +78,7 @@ class CredentialHolder:
         return made
 
 
-class Checker(Generic[C]):
+class Checker[C: Credential]:
     """Verifies proofs of possession from a `CredentialHolder` with the same `context`. Use from one thread at a time.
 
     `read` parses a credential and raises IdentityError if it is not trusted. Its result is cached for each proof, so

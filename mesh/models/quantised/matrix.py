@@ -82,7 +82,8 @@ class StoredMatrix:
         elements[self.axis] = (first // each, -(-last // each))
         found = stored(self.name, tuple(a for a, _ in elements), tuple(b - a for a, b in elements))
         if self.exponents and found.dtype == np.uint8:
-            return np.where(found == 0xFF, np.nan, np.exp2(found - float(_BIAS))).astype(np.float32)
+            powers: np.ndarray = np.where(found == 0xFF, np.nan, np.exp2(found - float(_BIAS)))
+            return powers.astype(np.float32)
         if not self.shifts:
             return found
         shifts = np.array(self.shifts, found.dtype)
@@ -140,7 +141,7 @@ class QuantisedMatrix:
         if self.divisor is not None:
             scales = scales / self.divisor.read(stored)
         codes = self.codes.read(stored, (rows, columns))
-        values = FP4.take(codes) if self.fp4 else codes.astype(np.float32)
+        values: np.ndarray = FP4.take(codes) if self.fp4 else codes.astype(np.float32)
         if isinstance(self.zeros, StoredMatrix):
             values -= self._spread(self.zeros.read(stored, near).astype(np.float32), blocks, near)
         elif self.zeros:
@@ -154,7 +155,8 @@ class QuantisedMatrix:
         inputs, outputs = self._inputs, 1 - self._inputs
 
         def by_row(values: np.ndarray) -> np.ndarray:
-            return (values.T if self.turned else values).take(blocks[outputs] - near[outputs][0], 0)
+            rows: np.ndarray = (values.T if self.turned else values).take(blocks[outputs] - near[outputs][0], 0)
+            return rows
 
         codes = self.codes.read(stored, spans)
         return Factors(

@@ -13,14 +13,12 @@ import re
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import quote, urljoin, urlsplit
 
 from mesh.common.backoff import Backoff
 from mesh.errors import NO_SOURCE, ModelError, one_line
 from mesh.models.hub import offline
-
-T = TypeVar("T")
 
 #: A transfer fails after this long without a byte. Waiting for a rate limit does not count.
 SILENT_S: Final = 120.0
@@ -121,7 +119,7 @@ class HubClient:
 
         try:
             return json.loads(self.persist(attempt))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise NotAtHub(f"{self.endpoint} does not list the files of {self.repository}") from None
 
     def head(self, revision: str, path: str) -> Mapping[str, str]:
@@ -131,7 +129,7 @@ class HubClient:
         headers: Mapping[str, str] = response.headers
         return headers
 
-    def persist(self, attempt: Callable[[], T], position: Callable[[], int] = lambda: 0) -> T:
+    def persist[T](self, attempt: Callable[[], T], position: Callable[[], int] = lambda: 0) -> T:
         """Retry the hub request `attempt` with back-off until it succeeds, and return its result.
 
         `position()` reports the download's progress. Raises ModelError if that does not advance for `SILENT_S` seconds.

@@ -260,7 +260,7 @@ def _safetensors(repository: _Repository, name: HubName) -> tuple[list[str], lis
             weights = sorted(set(index["weight_map"].values()))
             if not 0 < len(weights) <= MAX_FILES or not all(map(_is_checkpoint, weights)):
                 raise ValueError
-        except (ValueError, KeyError, AttributeError, TypeError, RecursionError):
+        except ValueError, KeyError, AttributeError, TypeError, RecursionError:
             raise ModelError(f"{INDEX} of {name} is damaged, or names files of other folders") from None
         return weights, small
     weights = sorted(path for path in repository.paths if _is_checkpoint(path) and path != WEIGHTS)
@@ -283,7 +283,7 @@ class _Repository:
         self._known: dict[str, HubFile | None] = {}
         try:
             self._read(client.describe(name.revision))
-        except (NotAtHub, KeyError, TypeError, AttributeError):  # some mirrors serve files and no listing of them
+        except NotAtHub, KeyError, TypeError, AttributeError:  # some mirrors serve files and no listing of them
             self.paths = [name.file] if name.file else [WEIGHTS, *_USUAL]
             self.commit = client.head(name.revision, name.file or CONFIG).get("x-repo-commit", "")
             if name.quantisation:

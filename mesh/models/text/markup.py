@@ -160,7 +160,7 @@ class OwnMarks(NamedTuple):
             given = json.loads(text[:_OWN_CHARACTERS])
             reasoning = ReasoningMarks(*map(str, given["reasoning"] or ("", "")))
             parts = {part: str(given["calls"][part]) for part in _OWN_PARTS if given["calls"]}
-        except (ValueError, LookupError, TypeError, RecursionError):
+        except ValueError, LookupError, TypeError, RecursionError:
             return cls()
         calls = CallSyntax(arguments=Notation.JSON if parts.get("neck") else Notation.OBJECT, **parts)
         return cls(reasoning if all(reasoning) else None, calls if calls.opener.strip() else None)

@@ -106,7 +106,7 @@ class ModelfileTemplate(ChatTemplate):
             "json": to_json,
             "currentDate": lambda *form: today.isoformat(),
             "yesterdayDate": lambda *form: (today - timedelta(days=1)).isoformat(),
-            "toTypeScriptType": lambda value: getattr(value, "fields", {}).get("ToTypeScriptType", "any"),
+            "toTypeScriptType": _typescript_type,
         }
         return Rendering(self._whole, functions)
 
@@ -235,3 +235,8 @@ def _property(given: object) -> Struct:
     names = [variant.fields["ToTypeScriptType"] for variant in variants]
     names = names or [_TYPESCRIPT.get(str(name), "any") for name in types]
     return _tagged(members, ToTypeScriptType=" | ".join(names) or "any")
+
+
+def _typescript_type(value: object) -> str:
+    fields: dict[str, str] = getattr(value, "fields", {})
+    return fields.get("ToTypeScriptType", "any")

@@ -60,7 +60,7 @@ class Future(concurrent.futures.Future[Any]):
             return loads(outcome.data)
         try:
             return loads(self._runner.read(self._work.site, outcome.data))
-        except (PeerUnreachable, RequestError):  # it was lost with its site, or dropped there
+        except PeerUnreachable, RequestError:  # it was lost with its site, or dropped there
             once_more = Future(self._runner, self._work)
             self._runner.again(self._work, once_more)
             return once_more.result(None if until_s is None else max(0.0, until_s - time.monotonic()))

@@ -80,7 +80,7 @@ def _steps(code: CodeType) -> Iterator[_Step]:
     """Yield a code object's instructions. One that loads or stores two variables becomes two."""
     for step in dis.get_instructions(code):
         if "FAST" in step.opname and isinstance(step.argval, tuple):
-            yield from map(_Step, re.findall("(?:LOAD|STORE)_FAST", step.opname), step.argval)
+            yield from map(_Step, re.findall("(?:LOAD|STORE)_FAST", step.opname), step.argval, strict=True)
         elif step.opname not in ("EXTENDED_ARG", "PUSH_NULL"):
             yield _Step(step.opname, step.argval)
 

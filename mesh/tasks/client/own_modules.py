@@ -114,7 +114,7 @@ def own_spec(name: str) -> ModuleSpec | None:
             spec = PathFinder.find_spec(name.rpartition(".")[2], folders)
         else:
             return None
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return None
     if spec is None:
         return None

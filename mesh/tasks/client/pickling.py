@@ -23,7 +23,7 @@ from contextlib import suppress
 from functools import partial
 from importlib.machinery import ModuleSpec
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import cloudpickle
 from cloudpickle.cloudpickle import dynamic_subimport
@@ -47,9 +47,6 @@ _LOCKS: Final = {type(threading.Lock()): threading.Lock, type(threading.RLock())
 _UNUSED: Final = " was not sent with the task, whose code does not name it: name it there, or give it as an argument"
 #: The classes that this program has sent. Results do not overwrite them.
 _SENT: Final[weakref.WeakSet[type]] = weakref.WeakSet()
-
-
-T = TypeVar("T")
 
 
 class Function(NamedTuple):
@@ -96,7 +93,7 @@ class _ProgramPickler(ValuePickler):
         """Whether the pickle has all that its code uses."""
         return all(choose() == chosen for choose, chosen in self._choices)
 
-    def _chosen(self, choose: Callable[[], T]) -> T:
+    def _chosen[T](self, choose: Callable[[], T]) -> T:
         self._choices.append((choose, chosen := choose()))
         return chosen
 
@@ -317,10 +314,7 @@ class _ArgumentPickler(_TaskPickler):
         return None if found is None else self.inputs.setdefault(found, len(self.inputs))
 
 
-P = TypeVar("P", bound=_ProgramPickler)
-
-
-def _complete(
+def _complete[P: _ProgramPickler](
     make: Callable[[Usage, float], P], value: Any, usage: Usage, attribute_bytes: float = 0
 ) -> tuple[bytes, P]:
     """Pickle a value with all that its code uses. Returns the pickle and its pickler. Pickling errors propagate."""

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future, InvalidStateError
 from contextlib import closing, suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 
@@ -24,7 +24,6 @@ from mesh.tasks.client.session import Session
 from mesh.tasks.client.work import Work
 from mesh.tasks.messages import TaskEnd, TaskOutcome
 
-T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 #: Intervals for polling the list of sites: the short one applies while no site runs tasks or one was just lost.
@@ -82,7 +81,7 @@ class Runner:
         with closing(Runner(self._address, self._token)) as other:
             return other._call(partial(other._read, site, digest, ASK_S))
 
-    def at(self, site: str, ask: Callable[[Session], Awaitable[T]]) -> tuple[str, T]:
+    def at[T](self, site: str, ask: Callable[[Session], Awaitable[T]]) -> tuple[str, T]:
         """Run the async callback `ask` with the connection to a site, and return (site name, callback's result).
 
         An empty `site` means the nearest one that runs tasks. Raises MeshError.
@@ -109,7 +108,7 @@ class Runner:
                 self._loop.run_sync_soon(self._closing.set)
             self._thread.join()
 
-    def _call(self, ask: Callable[[], Awaitable[T]]) -> T:
+    def _call[T](self, ask: Callable[[], Awaitable[T]]) -> T:
         try:
             return trio.from_thread.run(ask, trio_token=self._started())
         except trio.RunFinishedError:
@@ -273,7 +272,7 @@ class Runner:
         named = [host for host in asleep if host.name in self._wanted]
         return self._scheduler.to_wake(asleep) | {host.name for host in (*any_site, *named)}
 
-    async def _at(self, site: str, ask: Callable[[Session], Awaitable[T]]) -> tuple[str, T]:
+    async def _at[T](self, site: str, ask: Callable[[Session], Awaitable[T]]) -> tuple[str, T]:
         hosts = await self._found(site)
         if site not in hosts and (site or not hosts):
             known = f"those that do are {', '.join(hosts)}" if hosts else "nor does any other"

@@ -297,7 +297,7 @@ class TaskScheduler:
         try:
             digest, why, *_ = decode(outcome.data)
             name = digest.hex()
-        except (ValueError, TypeError, AttributeError):
+        except ValueError, TypeError, AttributeError:
             self._retry(work, "the site sent a malformed reply", now)
             return
         for each in work.inputs:

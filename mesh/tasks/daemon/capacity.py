@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from mesh.common.resources import Resources, covers, in_parts
 from mesh.tasks.messages import Accelerator, Needs
@@ -18,9 +18,6 @@ class CapacityHolder(Protocol):
     def device(self) -> str: ...
     @property
     def needs(self) -> Needs: ...
-
-
-H = TypeVar("H", bound=CapacityHolder)
 
 
 class TaskCapacity:
@@ -125,7 +122,7 @@ class TaskCapacity:
         if holder.device:
             self._held_bytes[holder.device] -= holder.needs.device_bytes
 
-    def enough(self, needs: Needs, holders: Iterable[H]) -> list[H] | None:
+    def enough[H: CapacityHolder](self, needs: Needs, holders: Iterable[H]) -> list[H] | None:
         """Return the processes among `holders` to evict so that a new process with these needs fits.
 
         Processes that come first are preferred. Returns None if evicting all is not enough. The allocations stay

@@ -299,7 +299,7 @@ class TaskHost:
             try:
                 try:
                     await fetch(digest, site)
-                except (RequestError, NotAllowed):
+                except RequestError, NotAllowed:
                     raise
                 except MeshError as error:  # the network failure may be transient
                     logger.info("%s is asked once more for an object: %s", site, error)

@@ -27,7 +27,7 @@ def with_program(part: TrainingAssignment) -> TrainingAssignment:
         return part
     try:
         return replace(part, program=path.read_bytes().decode())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise RequestError(
             f"{part.name} is not at {part.site}, and the peer that had it was lost: submit it again with resume"
         ) from None

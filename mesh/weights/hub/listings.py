@@ -20,5 +20,5 @@ def listing_of(folder: Path, outline: str = "") -> Listing | None:
         if (saved := folder.parent / ORIGIN_FILE).is_file():
             return Listing.from_dict(json.loads(saved.read_bytes()))
         return listing_of_cached(parts(folder)[0])
-    except (OSError, ValueError, ModelError):
+    except OSError, ValueError, ModelError:
         return None

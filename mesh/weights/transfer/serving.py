@@ -106,7 +106,7 @@ class LocalModel:
         """Whether the folder's files are still those that were hashed. Reads the disk."""
         try:
             return stats(self.folder) == self._stats
-        except (OSError, ModelError):
+        except OSError, ModelError:
             return False
 
     def read(self, block: int) -> bytes | None:
@@ -220,7 +220,7 @@ class _Upload:
         async def until_over(step: Callable[[], Awaitable[None]]) -> None:
             try:
                 await step()
-            except (TransportError, MeshError):
+            except TransportError, MeshError:
                 pass  # disconnected, timed out or sent an invalid request: stop serving
             nursery.cancel_scope.cancel()
 

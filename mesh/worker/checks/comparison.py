@@ -41,7 +41,8 @@ def distances(found: np.ndarray, expected: np.ndarray) -> np.ndarray:
     least = 1.0 if expected.shape[1] == 1 else 1e-30  # a reranker's score may be near 0
     with np.errstate(invalid="ignore"):
         apart = np.linalg.norm(found - expected, axis=1) / np.maximum(np.linalg.norm(expected, axis=1), least)
-    return np.where(np.isfinite(apart), apart, np.inf)
+    distances: np.ndarray = np.where(np.isfinite(apart), apart, np.inf)
+    return distances
 
 
 def compare(found: np.ndarray, expected: np.ndarray, window: Window, slack: float = 0.0) -> Comparison:

@@ -50,7 +50,7 @@ def _claimed(a: Assignment, sample: StageSample, own: StageOutput, shape: tuple[
         if a.last:
             return np.frombuffer(sample.outputs, np.float32).reshape(shape)
         return own._replace(rows=_table(sample.outputs, shape[0], _tap_bytes(a, a.end, own.hidden))).values(a)
-    except (ValueError, ProtocolError):
+    except ValueError, ProtocolError:
         return np.full(shape, np.nan)
 
 

@@ -59,7 +59,7 @@ def read_verdict(path: Path) -> Verdict:
     """Read a verdict. Without a readable one nothing is known, and the device is checked again."""
     try:
         return decode_json(path.read_bytes(), Verdict)
-    except (OSError, Malformed):
+    except OSError, Malformed:
         return Verdict()
 
 

@@ -168,7 +168,7 @@ def scheduled(tasks: Path = _TASKS) -> dict[str, tuple[float, float]]:
         for task in tasks.iterdir():
             try:
                 ran_ns, waited_ns, _ = (task / "schedstat").read_text().split()
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 continue  # a thread that has just ended, or a kernel without it
             found[task.name] = (int(ran_ns) * 1e-9, int(waited_ns) * 1e-9)
     except OSError:
@@ -182,5 +182,5 @@ def _team() -> IdleTeam | None:
         lines = _MAPS.read_text().splitlines()
         paths = {line.split(maxsplit=5)[5] for line in lines if "/libgomp" in line}
         return IdleTeam(Path(min(paths))) if len(paths) == 1 else None
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return None

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from operator import attrgetter
-from typing import Annotated, Any, Final, NamedTuple, Self, TypeVar
+from typing import Annotated, Any, Final, NamedTuple, Self
 
 from msgspec import Meta
 
@@ -22,7 +22,6 @@ from mesh.worker.ring.disk.messages import Load
 from mesh.worker.ring.timing import StageTimes
 from mesh.worker.speculative.tree import TreeDraft
 
-_T = TypeVar("_T")
 _NUM_TOKENS: Final = attrgetter("num_tokens")
 
 
@@ -284,7 +283,7 @@ def _checked(part: BatchSlice) -> BatchSlice:
         raise ProtocolError(f"step frame with {error}") from error
 
 
-def _read(kind: type[_T], meta: bytes) -> _T:
+def _read[T](kind: type[T], meta: bytes) -> T:
     try:
         return decode(meta, kind)
     except Malformed as error:

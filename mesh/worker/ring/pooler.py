@@ -35,7 +35,8 @@ class Pooler:
         """
         if self._sum is None:
             raise RequestError("the last stage's backend gives no hidden states")
-        params, vector = self._params, self._sum / self._count
+        params = self._params
+        vector: np.ndarray = self._sum / self._count
         if params.dimensions > len(vector):
             raise RequestError(f"dimensions is {params.dimensions}: this model's embeddings have {len(vector)}")
         vector = vector[: params.dimensions or None]

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import copy_context
 from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from unittest.mock import patch
 
 import trio
@@ -31,8 +31,6 @@ from mesh.gossip.alarm import Alarm as RealAlarm
 from simulations.clock import VirtualClock
 from simulations.peers.virtual.certificates import fixed_sizes
 from simulations.peers.virtual.signatures import shared_cryptography
-
-T = TypeVar("T")
 
 #: A process whose run loop iterates this often at one instant, without waiting, is in an endless loop.
 MAX_TURNS: Final = 20_000
@@ -394,7 +392,7 @@ class VirtualProcess:
         self._next = ()
         return timeout_s
 
-    def _within(self, work: Callable[[], T]) -> T:
+    def _within[T](self, work: Callable[[], T]) -> T:
         """Call `work` in the context of this process's trio run."""
         context = trio_run.GLOBAL_RUN_CONTEXT
         context.runner = self._runner

@@ -6,19 +6,16 @@ A read's *work* is the time that it would take with the disk to itself.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeVar
-
-_Reader = TypeVar("_Reader")
 
 
-def durations_s(work_s: Mapping[_Reader, float]) -> dict[_Reader, float]:
+def durations_s[Reader](work_s: Mapping[Reader, float]) -> dict[Reader, float]:
     """How long each read takes if all go on now."""
     return {reader: sum(min(own_s, other_s) for other_s in work_s.values()) for reader, own_s in work_s.items()}
 
 
-def work_left_s(left_s: Mapping[_Reader, float]) -> dict[_Reader, float]:
+def work_left_s[Reader](left_s: Mapping[Reader, float]) -> dict[Reader, float]:
     """The work of reads that end in so many seconds: the inverse of `durations_s`."""
-    found: dict[_Reader, float] = {}
+    found: dict[Reader, float] = {}
     work_s = since_s = 0.0
     for reader in sorted(left_s, key=left_s.__getitem__):
         work_s += (left_s[reader] - since_s) / (len(left_s) - len(found))
@@ -26,7 +23,9 @@ def work_left_s(left_s: Mapping[_Reader, float]) -> dict[_Reader, float]:
     return found
 
 
-def joined(twins: Mapping[_Reader, float], reader: _Reader, *, whole_s: float, cached_s: float) -> dict[_Reader, float]:
+def joined[Reader](
+    twins: Mapping[Reader, float], reader: Reader, *, whole_s: float, cached_s: float
+) -> dict[Reader, float]:
     """The work of `twins`, which read the same bytes, and of a further `reader` of those bytes.
 
     The page cache lets the disk read each byte once. So all share the work that is left, and the further reader copies

@@ -213,7 +213,7 @@ def below(pid):
 def _words(process):
     try:
         return process.cmdline()
-    except (psutil.NoSuchProcess, psutil.ZombieProcess):
+    except psutil.NoSuchProcess, psutil.ZombieProcess:
         return []
 
 
@@ -259,7 +259,7 @@ def group(number):
         try:
             if os.getpgid(process.pid) == number and process.status() != psutil.STATUS_ZOMBIE:
                 found.append(process)
-        except (psutil.NoSuchProcess, ProcessLookupError):
+        except psutil.NoSuchProcess, ProcessLookupError:
             continue
     return found
 

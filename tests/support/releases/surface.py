@@ -13,6 +13,7 @@ import inspect
 import pkgutil
 import re
 import sys
+from annotationlib import Format, get_annotations
 from typing import NamedTuple
 from unittest.mock import MagicMock
 
@@ -147,7 +148,9 @@ def _python():
 
 def _class(name, kind):
     ours = [base for base in kind.__mro__ if base.__module__.partition(".")[0] in PACKAGES]
-    names = {key for base in ours for key in (*vars(base), *vars(base).get("__annotations__", ()), *_assigned(base))}
+    names = {
+        key for base in ours for key in (*vars(base), *get_annotations(base, format=Format.STRING), *_assigned(base))
+    }
     names = sorted(key for key in names if not key.startswith("_") or key in PROTOCOLS)
     members = [
         Member(key, value=_literal(getattr(kind, key)) if "code" in key and _raised(kind) else None) for key in names

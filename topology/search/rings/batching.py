@@ -70,7 +70,7 @@ class Batching:
     def streams(self, ring: Ring) -> int:
         """The job's `concurrency`, or else how many typical requests fit into the KV caches that the ring will get."""
         starts = accumulate(ring.counts, initial=0)
-        spare_positions = map(self._spare_positions, ring.fits, ring.counts, starts)
+        spare_positions = map(self._spare_positions, ring.fits, ring.counts, starts, strict=False)
         return self._streams_with(spare_positions, preallocates=self._preallocates(ring.fits))
 
     def most_streams(self, stages: Sequence[Fit]) -> int:

@@ -52,7 +52,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from topology.constraints import Constraints
 
@@ -113,9 +113,6 @@ class Ranked(Figures, Protocol):
     def identity(self) -> Key: ...
 
 
-_Plan = TypeVar("_Plan", bound=Ranked)
-
-
 def goal_of(constraints: Constraints) -> str:
     """The goal of a job with these constraints."""
     is_default = constraints.objective is None and constraints.effective_objective == "fewest_sites"
@@ -173,7 +170,7 @@ def sort_key(plan: Ranked, goal: str) -> Key:
     )
 
 
-def best_of(plans: Iterable[_Plan], goal: str) -> _Plan | None:
+def best_of[P: Ranked](plans: Iterable[P], goal: str) -> P | None:
     """Rules 1 to 5: the best of these plans, in whatever order they come. None if there are none."""
     ordered = sorted(plans, key=lambda plan: sort_key(plan, goal))
     if not ordered or ordered[0].excess:
@@ -205,7 +202,7 @@ def is_dearer(plan: Ranked, other: Ranked) -> bool:
     return plan.price_per_hour > other.price_per_hour * (1 + _ROUNDING)
 
 
-def _best_of_equals(ordered: Sequence[_Plan], goal: str) -> _Plan:
+def _best_of_equals[P: Ranked](ordered: Sequence[P], goal: str) -> P:
     """Rules 4 and 5, for plans that are `ordered` by their figures."""
     equal = [plan for plan in ordered if is_within_noise(value(plan, goal), value(ordered[0], goal))]
     cheapest = min(equal, key=lambda plan: plan.price_per_hour)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Annotated, NamedTuple, TypeVar
+from typing import Annotated, NamedTuple
 
 import trio
 from msgspec import Meta
@@ -16,8 +16,6 @@ from mesh.daemon.host.weights.sharing import KEY_BYTES
 from mesh.errors import ModelError, RequestError
 from mesh.models.hub import revision_of
 from mesh.weights.scan import content_id
-
-T = TypeVar("T")
 
 #: How many inspected models a site remembers. Running jobs use the latest ones.
 MAX_CONTENTS = 1024
@@ -137,7 +135,7 @@ async def is_replaced(known: ModelContent) -> bool:
         return False
 
 
-async def on_disk(path: str, read: Callable[[], T]) -> T:
+async def on_disk[T](path: str, read: Callable[[], T]) -> T:
     """Run `read`, which accesses `path`, in a thread with a timeout, because a disk may hang. Raises ModelError."""
     try:
         with trio.fail_after(DISK_S):

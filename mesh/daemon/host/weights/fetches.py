@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import trio
 
@@ -43,7 +43,6 @@ from mesh.wire.v1 import peer_pb2
 from topology.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)
-_R = TypeVar("_R")
 
 #: The timeout for a ticket request. The holder answers from memory, but may have to start its store first.
 TICKET_S = 20.0
@@ -198,20 +197,20 @@ class Fetches:
         finally:
             await self._release(found.fetch)
 
-    async def run(
+    async def run[R](
         self,
-        order: ChildRequest[_R],
+        order: ChildRequest[R],
         holders: Callable[[], Sequence[str]],
         request: peer_pb2.WeightsRequest,
         progress: ProgressListener,
         layers: range = range(0),
-    ) -> _R:
+    ) -> R:
         """Run a download in the store process, and request tickets for it from those `holders` that have its `layers`.
 
         `request` is the ticket request to send. Returns the store's reply, or raises the store's error.
         """
         has_weights = not isinstance(order, FetchModel) or order.whole or order.assignment is not None
-        found: _R | MeshError | None = None
+        found: R | MeshError | None = None
         ready = trio.Event()
         live: set[str] = set()
         over_ucx: set[str] = set()

@@ -127,7 +127,7 @@ def read_files(entry: Any, key: str = "files") -> set[str]:
     """The names of the models whose indices a site's gossip entry has under `key`. Empty if that is invalid."""
     try:
         return {str(entry["models"][index]["name"]) for index in entry[key][:MAX_HELD]}
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         return set()
 
 
@@ -207,7 +207,7 @@ def read_cache(entry: Any) -> dict[str, int]:
     """The used bytes and the limit of a site's weight cache, from its gossip entry. Empty if the entry is invalid."""
     try:
         cache = convert(entry["cache"], _CacheUse)
-    except (KeyError, TypeError, Malformed):
+    except KeyError, TypeError, Malformed:
         return {}
     return {"used_bytes": cache["used"], "limit_bytes": cache["limit"]}
 
@@ -276,5 +276,5 @@ def size_of(path: str) -> int:
     """The size of the files in a model's folder; 0 if there is none."""
     try:
         return sum(each.stat().st_size for each in Path(path).expanduser().iterdir() if each.is_file())
-    except (OSError, RuntimeError, ValueError):
+    except OSError, RuntimeError, ValueError:
         return 0

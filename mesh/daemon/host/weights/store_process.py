@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import trio
 
@@ -13,8 +12,6 @@ from mesh.errors import DeadlineExceeded, ModelError, ModelMissing, WorkerError
 from mesh.processes.pipe_calls import Message, PipeCalls
 from mesh.processes.requests import ChildRequest
 from mesh.weights.calls import BytesSent, ReleaseFetch, StillSending, StoreContents, StoredModel, StoreEvent, StoreNews
-
-_R = TypeVar("_R")
 
 
 class StoreProcess(PipeCalls):
@@ -38,9 +35,9 @@ class StoreProcess(PipeCalls):
         #: When the store last reported on weights that it sends for a ring, on trio's clock.
         self.sent_at = -math.inf
 
-    async def call(
-        self, request: ChildRequest[_R], deadline_s: float, on_event: Callable[[StoreEvent], None] = lambda event: None
-    ) -> _R:
+    async def call[R](
+        self, request: ChildRequest[R], deadline_s: float, on_event: Callable[[StoreEvent], None] = lambda event: None
+    ) -> R:
         """Send a request of `mesh.weights.calls`, and return its result. Raises the store's error.
 
         Cancellation propagates to the store, which also releases a fetch that has already completed. Each report of

@@ -21,7 +21,7 @@ def effective(patterns: Iterable[str], held: Collection[str]) -> list[str]:
     `held` holds the names and paths of the site's models. "Clinic Model*" may be one pattern or a list of two. It
     counts as one if a model matches it, and otherwise both readings apply.
     """
-    found = []
+    found: list[str] = []
     for pattern in patterns:
         words = re.findall(r"[^\s,]+", pattern)
         # In "a* b*" each word is a separate pattern, even if a model matches the whole string.

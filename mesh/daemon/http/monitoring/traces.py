@@ -46,13 +46,13 @@ def tracer(site: str) -> Tracer | None:
 
 
 async def traced(
-    events: AsyncGenerator[mesh_pb2.GenerateEvent, None],
+    events: AsyncGenerator[mesh_pb2.GenerateEvent],
     tracer: Tracer,
     *,
     operation: str,
     model: str,
     headers: Mapping[str, str],
-) -> AsyncGenerator[mesh_pb2.GenerateEvent, None]:
+) -> AsyncGenerator[mesh_pb2.GenerateEvent]:
     """Pass a generation's events through, and record its spans.
 
     `operation` is `chat` or `text_completion`; `headers` are the caller's HTTP headers.

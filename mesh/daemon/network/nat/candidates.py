@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_interface
 from itertools import product
-from typing import Annotated, Final, NamedTuple, TypeVar
+from typing import Annotated, Final, NamedTuple
 
 from msgspec import Meta, Struct
 
@@ -32,7 +32,6 @@ TYPICAL_BYTES: Final = 1 << 20
 WORTH: Final = 0.75
 
 _Port = Annotated[int, Meta(ge=0, le=0xFFFF)]
-K = TypeVar("K")
 
 
 class InterfaceAddress(Struct, frozen=True, array_like=True):
@@ -156,7 +155,7 @@ def to_dial(found: Iterable[Candidate], shown: Collection[tuple[str, str]]) -> l
     return [tuple(alternatives) for alternatives in links.values()][:MAX_LINKS]
 
 
-def best_link(measured: Mapping[K, LinkFigures], current: K) -> K:
+def best_link[K](measured: Mapping[K, LinkFigures], current: K) -> K:
     """The link to use: `current`, unless another is clearly better, or only others were measured."""
     best = min(measured, key=lambda link: measured[link].message_s, default=current)
     stays = current in measured and measured[best].message_s > WORTH * measured[current].message_s

@@ -192,7 +192,7 @@ async def _is_side_door(address: str, advertised: str) -> bool:
     """
     try:
         near, far = await resolved(host_of(address)), await resolved(host_of(advertised))
-    except (PeerUnreachable, ValueError):
+    except PeerUnreachable, ValueError:
         return False
     return all(
         (":" in one) != (":" in other) or (is_private(one) and not is_private(other)) for one in near for other in far

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -51,7 +51,6 @@ from transport.tcp.preface import endpoint
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 #: The longest that gossip and the start of the peer wait to know whether the site is open.
 DECIDE_S: Final = 5.0
@@ -411,7 +410,7 @@ class Switch:
             raise RequestError(str(error)) from None
         return self._brokered(self._broker.forward, Destination(site, port, cookie))
 
-    def _brokered(self, make: Callable[[Destination], T], destination: Destination) -> T:
+    def _brokered[T](self, make: Callable[[Destination], T], destination: Destination) -> T:
         try:
             return make(destination)
         except OSError as error:

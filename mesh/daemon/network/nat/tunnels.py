@@ -312,5 +312,5 @@ class TunnelTable:
 def _packed_bytes(message: list[Any]) -> float:
     try:
         return len(pack_message([[[message]]]))
-    except (ValueError, TypeError):  # nested too deeply to be sent on
+    except ValueError, TypeError:  # nested too deeply to be sent on
         return math.inf

@@ -25,7 +25,6 @@ import math
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TypeVar
 
 import trio
 
@@ -52,9 +51,6 @@ PING_DEADLINE_S = 2.0
 PING_RETRY_S = 0.25
 #: How long after a worker's neighbour has missed it the report of its death may still arrive.
 DEATH_REPORT_S = 1.0
-
-
-_T = TypeVar("_T")
 
 
 class Symptom(StrEnum):
@@ -229,7 +225,7 @@ class LiveEpoch:
                 opening.start_soon(nursery.start, self._read_events, site)
         self.listening.set()
 
-    async def unless_ended(self, deploying: Callable[[], Awaitable[_T]]) -> _T | ShardFailed | PlannedEnd:
+    async def unless_ended[T](self, deploying: Callable[[], Awaitable[T]]) -> T | ShardFailed | PlannedEnd:
         """Run the deployment, but stop as soon as the epoch ends: by `end`, or because a peer of the plan is lost.
 
         A failure is returned, not raised: it has to cross two nurseries, which would wrap it in groups.

@@ -851,7 +851,7 @@ class RingPlanner:
         terms = MoveTerms(is_corrected=not (are_concurrent and own <= snapshot.calibrated))
         try:
             found = await self._partition(info, snapshot, wanted, by_device(smallest(present)), (), terms=terms)
-        except (TopologyError, MeshError):
+        except TopologyError, MeshError:
             return None
         if len(found.shards) > 1:
             return None
@@ -946,7 +946,7 @@ class RingPlanner:
             try:
                 found = await self.plan(info)
                 self.compromised(found, crash.cause, has_served=has_served)
-            except (MeshError, TopologyError):
+            except MeshError, TopologyError:
                 continue
             finally:
                 self._trial = None

@@ -54,7 +54,7 @@ def fitting(plan_with: PlanWith) -> Fits:
     async def fits(names: frozenset[str]) -> bool:
         try:
             await plan_with(names)
-        except (MeshError, TopologyError):
+        except MeshError, TopologyError:
             return False
         return True
 

@@ -790,7 +790,7 @@ class RequestManager:
                 break
             except RequestError as error:
                 request.fail(error)
-            except (DeadlineExceeded, PeerBusy):
+            except DeadlineExceeded, PeerBusy:
                 await trio.sleep(START_AGAIN_S)
             except MeshError as error:
                 unreached += isinstance(error, PeerUnreachable)

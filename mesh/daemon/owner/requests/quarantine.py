@@ -13,7 +13,7 @@ Pure.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 #: After this many breaks in a row without progress a request starts alone, and after this many it ends.
 SUSPECT_BREAKS: Final = 2
@@ -39,10 +39,7 @@ class SuspectRequest(Protocol):
     def finished(self) -> bool: ...
 
 
-R = TypeVar("R", bound=SuspectRequest)
-
-
-def startable(requests: Sequence[R], *, new_epoch: bool) -> list[R]:
+def startable[R: SuspectRequest](requests: Sequence[R], *, new_epoch: bool) -> list[R]:
     """Choose the waiting requests to start now, in order of arrival.
 
     A request that is suspected of crashing the ring starts alone. `new_epoch` says that the epoch has just begun.
@@ -64,7 +61,7 @@ def unproven(request: SuspectRequest) -> bool:
     return len(request.tokens) < request.started_with + PROOF_TOKENS
 
 
-def count_break(requests: Sequence[R], *, is_external: bool = False) -> list[R]:
+def count_break[R: SuspectRequest](requests: Sequence[R], *, is_external: bool = False) -> list[R]:
     """Count an unexplained ring failure against each request that had made little progress since it started.
 
     Returns the requests that have reached their limit and must be failed. They explain the breaks of the other

@@ -204,7 +204,7 @@ class Request(ABC):
             user=self.user,
             priority=self.message.priority,
             undrafted=self.message.undrafted,
-            images=map(_placed, self.images, files),
+            images=map(_placed, self.images, files, strict=False),
         )
 
     def start_on(self, plan: Plan) -> None:

@@ -44,7 +44,7 @@ CHANGE_S: Final = 1.0
 #: The format of the request ids that clients generate.
 REQUEST_ID: Final = re.compile(r"[A-Za-z0-9_-]{8,48}")
 
-Events = AsyncGenerator[mesh_pb2.GenerateEvent, None]
+Events = AsyncGenerator[mesh_pb2.GenerateEvent]
 
 
 class Router(Protocol):

@@ -84,7 +84,7 @@ class Timeline:
             links = dict(zip(zip(self.ring, following, strict=True), map(_seconds, measured["links"]), strict=False))
             rms, worst = (_seconds(measured.get(name, 0.0)) for name in ("code_rms", "code_worst"))
             counted = {name: int(measured[name]) for name in ("drafted", "accepted", "cached") if name in measured}
-        except (ValueError, TypeError, KeyError, AttributeError, OverflowError):
+        except ValueError, TypeError, KeyError, AttributeError, OverflowError:
             return {}
         self.turns += 1
         self.computed_s = sum(compute_s for _, compute_s, _ in stages.values())

@@ -179,7 +179,7 @@ class Revival:
         ring.overrides = {**WITHOUT_STANDBYS, "replicas": 1, **({"min_tokens_per_s": None} if wanted.replicas else {})}
         try:
             plan = await runner.planning.following(info)
-        except (TopologyError, PlanError, PeerBusy):
+        except TopologyError, PlanError, PeerBusy:
             return None
         finally:
             ring.overrides = {}

@@ -188,7 +188,7 @@ class RingWaits:
         """
         try:
             await self.shortage.wait(error, pause_s)
-        except (MeshError, TopologyError):
+        except MeshError, TopologyError:
             if not self._job.is_desired:
                 raise
             self._job.overdue = PlanError(f"job {self._job.id} waits for {missing(error, {})}: try again later")

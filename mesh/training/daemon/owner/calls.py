@@ -137,7 +137,7 @@ async def find_silent(view: ClusterView, sites: Iterable[str], on_silent: Callab
         try:
             with trio.fail_after(PING_S):
                 await view.peer(site).ping(PING_S)
-        except (MeshError, trio.TooSlowError):
+        except MeshError, trio.TooSlowError:
             on_silent(site, "it does not answer")
 
     async with trio.open_nursery() as nursery:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 from mesh.common import codec
 from mesh.daemon.jobs.peers import ClusterView
@@ -16,8 +16,6 @@ from topology.learners import device_groups, why_not
 from topology.placement import StageTrust
 from topology.snapshot import Snapshot
 from topology.units import format_bytes
-
-Reply = TypeVar("Reply")
 
 _PRIVATE: Final = "noise clips each example's whole gradient"
 
@@ -67,7 +65,7 @@ class SiteGroups:
             return "trusted_sites does not name it, and without a pipeline every site reads texts"
         return why_not(snapshot, self._constraints, self._spec.memory_bytes, site, self._most_devices)
 
-    async def prepare(
+    async def prepare[Reply](
         self, site: str, request: peer_pb2.PrepareRequest, call: Callable[[peer_pb2.PrepareRequest], Awaitable[Reply]]
     ) -> Reply:
         """Load the training on all the site's devices by `call`, or else on its first alone. Raises MeshError."""
@@ -81,7 +79,7 @@ class SiteGroups:
             if self._spec.options.noise:
                 raise RequestError(_PRIVATE)
             return await call(sharded)
-        except (NotAllowed, PeerUnreachable):
+        except NotAllowed, PeerUnreachable:
             raise
         except MeshError as error:
             why = str(error)

@@ -191,7 +191,7 @@ def identity() -> str:
     try:
         path = _locate()
         status = path.stat()
-    except (WorkerError, OSError):
+    except WorkerError, OSError:
         return os.environ.get(VARIABLE) or _wheel_version() or "none"
     # The wheels for CPUs and for GPUs have one version and one path.
     return f"{path} {status.st_size} {status.st_mtime_ns} {os.environ.get(BACKEND_VARIABLE, '')}".rstrip()
@@ -218,7 +218,7 @@ def lacks_adapters() -> bool:
     """
     try:
         return not _is_pinned(path := _locate()) and ADAPTER_LOADER.encode() not in path.read_bytes()
-    except (WorkerError, OSError):
+    except WorkerError, OSError:
         return False
 
 

@@ -74,7 +74,7 @@ def _sliding(model: Model, where: str, starts: Sequence[int]) -> SlidingLayers |
         return None
     try:
         sliding = sliding_layers(library(), model, where)
-    except (ModelError, WorkerError):
+    except ModelError, WorkerError:
         return None
     if sliding is None or not starts:
         return sliding

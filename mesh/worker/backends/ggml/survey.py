@@ -20,7 +20,7 @@ import ctypes
 import math
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
@@ -43,7 +43,6 @@ from mesh.worker.backends.ggml.support import attends_by_place
 from mesh.worker.backends.ggml.weights import WeightPlacement, load_weights
 from topology.layer_sizes import SlidingLayers
 
-_Found = TypeVar("_Found")
 _CACHE_ELEMENT_BYTES: Final = 2
 #: Later releases keep a constant matrix beside a layer's cache, and name it like one.
 _ROTATION: Final = b"_rot_l"
@@ -116,7 +115,7 @@ def sliding_layers(lib: Library, model: Model, where: str) -> SlidingLayers | No
     return SlidingLayers(window, tuple(widths)) if any(widths) and doubled == whole else None
 
 
-def read_graph(lib: Library, held: GgufSlice, where: str, read: Callable[[ComputeGraph], _Found]) -> _Found:
+def read_graph[Found](lib: Library, held: GgufSlice, where: str, read: Callable[[ComputeGraph], Found]) -> Found:
     """Return what `read` finds in the graph of a slice without weights. Raises ModelError, and what `read` raises."""
     loaded = load_weights(lib, held, where, WeightPlacement(), lambda done, total: None)
     try:
@@ -188,12 +187,12 @@ def _look(lib: Library, model: int, probe: _Probe, held: GgufSlice, where: str) 
     return _Findings(*_build(lib, model, probe, held, where, read=read))
 
 
-def _build(
-    lib: Library, model: int, probe: _Probe, held: GgufSlice, where: str, *, read: Callable[[ComputeGraph], _Found]
-) -> tuple[_Found, list[tuple[int, int]]]:
+def _build[Found](
+    lib: Library, model: int, probe: _Probe, held: GgufSlice, where: str, *, read: Callable[[ComputeGraph], Found]
+) -> tuple[Found, list[tuple[int, int]]]:
     """Have llama.cpp build the probe's graph. Returns what `read` finds in it, and `_Findings.caches`."""
     layers = held.layers
-    found: list[_Found] = []
+    found: list[Found] = []
     caches: list[tuple[int, int]] = []
 
     def on_graph(graph: ComputeGraph) -> None:

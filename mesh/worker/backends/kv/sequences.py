@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, Protocol, Self, TypeVar
+from typing import Protocol, Self
 
 from mesh.errors import RequestError
 from mesh.worker.backends.contract import BatchSlice
@@ -42,10 +42,7 @@ class Sequence(Protocol):
         """Free the sequence's memory. It is not used afterwards."""
 
 
-Kind = TypeVar("Kind", bound=Sequence)
-
-
-class Sequences(Generic[Kind]):
+class Sequences[Kind: Sequence]:
     """One shard's cached sequences by id. `open(max_len)` creates an empty one; none may exceed `context` positions."""
 
     def __init__(self, open: Callable[[int], Kind], context: int) -> None:

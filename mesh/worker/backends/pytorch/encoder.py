@@ -90,7 +90,7 @@ def _loaded(folder: Path, config: dict[str, Any], dtype: torch.dtype) -> Any:
         model, report = getattr(transformers, table)[type(settings)].from_pretrained(
             None, config=settings, state_dict=weights, dtype=dtype, output_loading_info=True
         )
-    except (ModelError, MemoryError):
+    except ModelError, MemoryError:
         raise
     except Exception as error:  # both libraries raise what they like
         raise ModelError(f"{folder} cannot be loaded as an encoder: {one_line(error)[:200]}") from error

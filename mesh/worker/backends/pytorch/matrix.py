@@ -103,6 +103,6 @@ def packs(dtype: torch.dtype) -> bool:
     x = torch.arange(16, dtype=dtype).reshape(1, 16) / 16
     try:
         product = torch.ops.mkldnn._linear_pointwise(x, _pack(weight), None, "none", [], "")
-    except (RuntimeError, AttributeError):  # no such operator, or the CPU lacks the instructions
+    except RuntimeError, AttributeError:  # no such operator, or the CPU lacks the instructions
         return False
     return torch.allclose(product, functional.linear(x, weight), atol=1e-2)

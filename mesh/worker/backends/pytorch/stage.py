@@ -504,7 +504,7 @@ def _trim() -> None:
     """Return loading's temporary memory to the OS: 45 MB for the small model. Only glibc needs this hint."""
     try:
         ctypes.CDLL(None).malloc_trim(0)
-    except (OSError, AttributeError, TypeError):
+    except OSError, AttributeError, TypeError:
         pass
 
 

@@ -84,7 +84,7 @@ class EntryStore:
                 records += decode(plain, list[bytes])[
                     wanted.first + len(records) - entry.first : wanted.stop - entry.first
                 ]
-            except (OSError, ValueError, InvalidTag):
+            except OSError, ValueError, InvalidTag:
                 self.delete(segment, entry)
                 return []
             self.touch(segment, entry)

@@ -134,7 +134,8 @@ class Checkpoint:
         start = first - first % self._head_dim
         stop = -(-(first + count) // self._head_dim) * self._head_dim
         heads = read(stored, start, stop - start)
-        return heads.take(pairs(first, count, self._head_dim) - start, axis=0)
+        rows: np.ndarray = heads.take(pairs(first, count, self._head_dim) - start, axis=0)
+        return rows
 
 
 def is_paired(family: str, name: str) -> bool:

@@ -94,7 +94,8 @@ class Numbers:
         if entry.dtype == "BF16":
             return (raw.astype(np.uint32) << 16).view(np.float32)
         if entry.dtype == "F8_E4M3":
-            return _F8.take(raw)
+            values: np.ndarray = _F8.take(raw)
+            return values
         return raw.astype(np.float32, copy=False) if entry.dtype[0] == "F" else raw
 
     def _fill(self, out: np.ndarray, path: Path, offset: int, whole: Shape, start: Shape) -> None:

@@ -70,7 +70,7 @@ class Attempts:
             found = self.note.lstat()
             process, newline, report = self.note.read_text("utf-8", "replace").partition("\n")
             gone = not psutil.pid_exists(int(process))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return ""
         recent = found.st_uid == os.getuid() and self._clock() - found.st_mtime < COUNTS_S
         return newline + report if gone and recent else ""
