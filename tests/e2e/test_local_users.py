@@ -17,7 +17,7 @@ ATTACK_S = 120.0
 #: What another user tries. It starts as the peer's own account, to load what that user may not read, and to show that
 #: the same calls are served then; it says in JSON what came of each.
 _ATTACK = """
-import json, os, sys
+import encodings.idna, json, os, sys
 import grpc, trio
 import mesh
 from mesh.rpc.channel import Connection

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from torch import nn
 
 from mesh.models.families import UNCUT
-from mesh.worker.loader.indexed_layer import INDEXED_LAYER
+from mesh.worker.loader.packing import is_experts
 from mesh.worker.loader.shard import Cut
 
 if TYPE_CHECKING:
@@ -143,12 +143,11 @@ def plan_of(config: Any, path: str, layers: nn.ModuleList) -> ShardingRules:
         return ShardingRules({}, why="transformers publishes no tensor-parallel plan for it")
     if text.model_type in UNCUT:
         return ShardingRules({}, why="its tensor-parallel plan is not followed yet")
-    if text.model_type == "minimax_m3_vl_text" and INDEXED_LAYER is None:
-        return ShardingRules({}, why="this release of transformers builds its sparse mask for all heads at once")
     modules = {name.partition(".")[2] for name, _ in (*layers.named_modules(), *layers.named_parameters())}
     if not any(key.startswith(_ATTENTION) for key in styles):
         usual = {name: _USUAL.get(name.rpartition(".")[2]) for name in modules if name.startswith(_ATTENTION)}
         styles |= {name: style for name, style in usual.items() if style}
+    styles = dict(_expert_styles(layers)) | styles
     heads = int(text.num_attention_heads)
     latent = "self_attn.kv_a_proj_with_mqa" in modules  # its cache has one row for all heads
     kv_heads = 1 if latent else int(getattr(text, "num_key_value_heads", None) or heads)
@@ -158,6 +157,18 @@ def plan_of(config: Any, path: str, layers: nn.ModuleList) -> ShardingRules:
     except ValueError as error:
         return ShardingRules({}, why=str(error))
     return ShardingRules(styles, heads, kv_heads, math.gcd(*widths) if widths else 1)
+
+
+def _expert_styles(layers: nn.ModuleList) -> Iterator[tuple[str, str]]:
+    """Yield the styles that cut each expert like an MLP. transformers' own plans give each shard whole experts."""
+    for layer in layers:
+        for path, module in layer.named_modules():
+            if not is_experts(module) or module.is_transposed or module.has_bias or module.has_post_expert_norm:
+                continue
+            if module.has_gate and module.is_concatenated:
+                yield f"{path}.gate_up_proj", "packed_colwise"
+                yield f"{path}.down_proj", "rowwise"
+                yield path, "all_reduce"
 
 
 def _widths(plan: ShardingRules, layers: nn.ModuleList) -> Iterator[int]:

@@ -1,7 +1,7 @@
 """Chooses which of transformers' implementations computes a mixture of experts, for each forward pass.
 
 `grouped_mm` has a kernel of its own on few GPUs. Elsewhere it copies offsets to the host and loops over all experts.
-So transformers' `generate` decodes with `batched_mm` on everything but a CPU. That one copies an expert's weights for
+So decoding takes `batched_mm` on everything but a CPU. That one copies an expert's weights for
 each token that is routed to it, which pays for few rows only. Packed experts have to be copied anyway:
 for many rows they take the family's own loop, which unpacks each expert that is used once.
 """
@@ -30,6 +30,8 @@ class ExpertsChoice:
         self._configs = list({id(module.config): module.config for module in modules}.values())
         packed = any(isinstance(each, PackedExperts) for module in modules for each in vars(module).values())
         default = self._configs[0]._experts_implementation if modules else ""
+        if default == "auto":  # its choice may copy more than the plan has room for
+            default = "grouped_mm"
         self._for_many = "eager" if packed else default
         self._for_few = "batched_mm" if packed or (device.type != "cpu" and default == "grouped_mm") else default
         self._row_bytes = max((_copied_bytes(module) for module in modules), default=0)

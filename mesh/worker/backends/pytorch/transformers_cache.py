@@ -21,9 +21,10 @@ import numpy as np
 import torch
 from transformers.cache_utils import (
     DYNAMIC_LAYER_TYPE_MAPPING,
-    Cache,
     DummyLayer,
+    DynamicCompressedLayer,
     DynamicLayer,
+    DynamicSlidingWindowCompressedLayer,
     DynamicSlidingWindowLayer,
     get_layer_types_and_kwargs,
 )
@@ -32,11 +33,16 @@ from mesh.errors import RequestError
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.kv.blocks import BLOCK, BlockAllocator, PagedSequence
 from mesh.worker.backends.pytorch.accelerated.paged_attention import to_device
+from mesh.worker.backends.pytorch.compressed_states import PagedCache
 from mesh.worker.backends.pytorch.request_rope import rope_depends_on_length
-from mesh.worker.loader.indexed_layer import INDEXED_LAYER
 
 #: Kinds of entries that can be cut back to any position.
-_REWIND: Final = (DummyLayer, INDEXED_LAYER, DynamicLayer, DynamicSlidingWindowLayer)
+_REWIND: Final = (DummyLayer, DynamicLayer, DynamicSlidingWindowLayer)
+#: The entries of sparse attention without their compressed states, which `PagedCache` keeps.
+_UNCOMPRESSED: Final = {
+    DynamicCompressedLayer: DynamicLayer,
+    DynamicSlidingWindowCompressedLayer: DynamicSlidingWindowLayer,
+}
 #: Families that merge the dimensions of sequences and heads with `view`.
 _CONTIGUOUS: Final = ("gpt_neox_japanese",)
 
@@ -70,6 +76,7 @@ class CachePool(BlockAllocator):
         self.kinds: list[EntryKind] = []
         for name, options in zip(*get_layer_types_and_kwargs(text), strict=True):
             theirs = DYNAMIC_LAYER_TYPE_MAPPING[name]
+            theirs = _UNCOMPRESSED.get(theirs, theirs)
             known = theirs.__module__ == DynamicLayer.__module__
             self.kinds.append(EntryKind(theirs, options, known and issubclass(theirs, DynamicLayer)))
         #: By layer and name, [slots, ...].
@@ -83,8 +90,6 @@ class CachePool(BlockAllocator):
     @property
     def batches(self) -> bool:
         """Whether several sequences can share a forward pass, which needs every layer's keys and values to be paged."""
-        if any(hasattr(kind.theirs, "update_compressed_states") for kind in self.kinds):
-            return False
         return all(kind.paged or not issubclass(kind.theirs, DynamicLayer) for kind in self.kinds)
 
     @property
@@ -236,7 +241,8 @@ class BatchCache:
         self._new = to_device(self._slots[:, self.past :].ravel(), pool.device)
         self._consecutive = len(sequences) == 1 and bool((np.diff(self._slots[0]) == 1).all())
         self._seen: dict[int, torch.Tensor] = {}
-        self.cache = Cache(layers=[self._entry(layer, kind) for layer, kind in enumerate(pool.kinds)])
+        entries = [self._entry(layer, kind) for layer, kind in enumerate(pool.kinds)]
+        self.cache = PagedCache(entries, weakref.proxy(self), np.array(positions))
 
     def padding_mask(self) -> torch.Tensor | None:
         """transformers' `attention_mask` [sequences, past + count]; None where no sequence is padded."""
@@ -302,10 +308,6 @@ class PagedEntry(DynamicLayer):  # type: ignore[misc]
         repeats = self.batch.pool.repeats
         return (keys, values) if repeats is None else (keys.index_select(1, repeats), values.index_select(1, repeats))
 
-    def update_indexer(self, indexer_key_states: torch.Tensor) -> torch.Tensor:
-        """Append the indexer keys [sequences, count, dim] of sparse attention, and return all cached indexer keys."""
-        return self.batch.append(self.layer, "indexer", indexer_key_states)
-
     def get_seq_length(self) -> int:
         """Return the padded length of the cache before the new rows, even for layers on other stages."""
         return self.batch.past
@@ -369,7 +371,7 @@ def _tensor_bytes(attributes: dict[Any, Any]) -> int:
 def cache_keyword(model: Any) -> str:
     """The name under which a model's forward pass takes its cache, and its output has it.
 
-    It differs by family and by release of transformers, and `**kwargs` would swallow a wrong one.
+    It differs by family, and `**kwargs` would swallow a wrong one.
     """
     parameters = inspect.signature(model.forward).parameters
     return next((name for name in ("cache", "cache_params") if name in parameters), "past_key_values")

@@ -25,7 +25,7 @@ from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.kv import sequences as kv
 from mesh.worker.backends.pytorch.accelerated.paged_attention import to_device
 from mesh.worker.backends.pytorch.adapters.current_pass import CurrentPass
-from mesh.worker.backends.pytorch.adapters.table import adapt_modules, adapted_entry
+from mesh.worker.backends.pytorch.adapters.table import adapt_modules
 from mesh.worker.backends.pytorch.boundary_rows import BoundaryRows
 from mesh.worker.backends.pytorch.experts import ExpertsChoice
 from mesh.worker.backends.pytorch.packed_weights import PackedExperts, PackedLinear, PackedMatrix
@@ -97,8 +97,6 @@ class NativeModel:
         self.kv_heads, self.head_dim = self.spec.kv_heads, self.spec.head_dim
         self.vocab, self.hidden = self.spec.vocab, self.spec.hidden
         self._pool = CachePool(model.config, a.context * a.requests, torch.device(a.device))
-        family = model.config.get_text_config(decoder=True).model_type
-        self._pool.kinds = [adapted_entry(kind, family) for kind in self._pool.kinds]
         self._current = CurrentPass()
         self._adapted = adapt_modules(model, self._current)
         self.can_rewind, self.takes_snapshots = self._pool.can_rewind, self._pool.takes_snapshots
@@ -194,8 +192,13 @@ class NativeModel:
                     # A KV head on two shards counts on the one that has its first query head.
                     mine = heads if name == "q" else (-(-first // group), heads[1])
                     self._norm_over_all(norm, width, [width // count * each for each in (*heads, *mine)])
-        if masked := getattr(getattr(attention, "indexer", None), "build_block_mask", None):  # a mask for each head
-            attention.indexer.build_block_mask = lambda *args: masked(*args)[:, first:last]
+        if hasattr(getattr(attention, "indexer", None), "topk_blocks"):  # it chooses keys for each KV head
+
+            def own_heads(module: nn.Module, inputs: Any, chosen: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
+                heads = slice(first, last, attention.num_key_value_groups)
+                return tuple(each.repeat_interleave(group, 1)[:, heads] for each in chosen)
+
+            attention.indexer.register_forward_hook(own_heads)
         if hasattr(attention, "qkv_proj"):  # it finds keys and values by the numbers of heads
             attention.config = copy.copy(attention.config)
             attention.config.num_attention_heads = last - first

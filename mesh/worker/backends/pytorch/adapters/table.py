@@ -1,16 +1,12 @@
-"""Which of transformers' modules and cache entries are adapted, and how."""
+"""Which of transformers' modules are adapted, and how."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, Final
 
-from transformers.cache_utils import DynamicSlidingWindowLayer
-
-from mesh.worker.backends.pytorch.adapters import compressed_attention, expert_loops, positions, sparse_attention
+from mesh.worker.backends.pytorch.adapters import expert_loops, positions, sparse_attention
 from mesh.worker.backends.pytorch.adapters.current_pass import CurrentPass
-from mesh.worker.backends.pytorch.transformers_cache import EntryKind
-from mesh.worker.loader.indexed_layer import INDEXED_LAYER
 
 _LEARNED: Final = ("Bart", "BigBirdPegasus", "Blenderbot", "BlenderbotSmall", "MBart", "Mvp", "PLBart", "TrOCR")
 #: By the name of the module's class.
@@ -24,17 +20,8 @@ _ADAPTERS: Final[dict[str, Callable[[Any, CurrentPass], None]]] = {
     "DbrxExperts": expert_loops.adapt_dbrx,
     "JetMoeParallelExperts": expert_loops.adapt_jetmoe,
     "LongcatFlashExperts": expert_loops.adapt_longcat,
-}
-_SPARSE: Final[dict[str, Callable[[Any, CurrentPass], None]]] = {
-    "Qwen4ExpTextQSAIndexer": sparse_attention.adapt_mean_blocks,
-    "Glm5NextTextIndexer": sparse_attention.adapt_pooled_keys,
     "MiniMaxM3VLAttention": sparse_attention.adapt_block_maxima,
-    "DeepseekV4CSACompressor": compressed_attention.adapt_compressor,
-    "DeepseekV4HCACompressor": compressed_attention.adapt_compressor,
 }
-if INDEXED_LAYER is not None:  # these modules were rewritten together with their cache entries
-    _ADAPTERS.update(_SPARSE)
-    _POSITIONED = type("PositionedLayer", (sparse_attention.PositionedEntry, INDEXED_LAYER), {})
 
 
 def adapt_modules(model: Any, current: CurrentPass) -> bool:
@@ -43,17 +30,3 @@ def adapt_modules(model: Any, current: CurrentPass) -> bool:
     for module, adapt in found:
         adapt(module, current)
     return bool(found)
-
-
-def adapted_entry(kind: EntryKind, family: str) -> EntryKind:
-    """The kind of cache entry that a layer with adapted modules gets in place of transformers' own `kind`."""
-    if INDEXED_LAYER is None:
-        return kind
-    name = kind.theirs.__name__
-    if name in ("DeepseekV4CSACache", "DeepseekV4HCACache"):
-        return EntryKind(DynamicSlidingWindowLayer, {"sliding_window": kind.options["config"].sliding_window}, True)
-    if name == "MiniMaxM3VLSparseCacheLayer":
-        return EntryKind(INDEXED_LAYER, {}, True)
-    if kind.theirs is INDEXED_LAYER and family == "qwen4_exp_text":
-        return EntryKind(_POSITIONED, {}, True)
-    return kind
