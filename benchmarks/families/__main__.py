@@ -222,6 +222,7 @@ def _row(family: str, folder: Path) -> Iterator[tuple[str, str]]:
     from mesh.worker.loader.skeleton import auto_class, look
     from mesh.worker.loader.source import open_model
 
+    torch.set_num_threads(1)  # a fork builds its pool of threads anew, and two shards would race to do that
     columns = (*LAYOUTS, BATCH)
     if family in REFUSED:
         yield from ((layout, f"refused: {REFUSED[family]}") for layout in columns)

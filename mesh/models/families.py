@@ -25,7 +25,7 @@ PLAIN: Final = frozenset({
 #: Families that have a tensor-parallel plan, but whose shards do not yet reproduce the unsharded model's tokens.
 UNCUT: Final = frozenset({
     "doge", "glm5_next_text", "inkling_text", "jamba", "llama4_text", "mistral_large4_text", "muse_spark_text",
-    "qwen4_exp_text", "step3p5",
+    "qwen4_exp_text", "qwen4_moe_text", "qwen4_text", "step3p5",
 })  # fmt: skip
 #: Decoders that are missing from transformers' table of causal models, mostly as they lie inside a multimodal class.
 #: That class is built and maps the checkpoint's names, and its encoders are not loaded.
@@ -35,6 +35,7 @@ MULTIMODAL: Final = frozenset({
     "lfm3_vl", "minimax_m3_vl", "mistral3", "mistral4", "mistral_large4", "muse_glimmer", "muse_spark",
     "paddleocr_vl", "qwen2_5_vl", "qwen2_vl", "qwen3_vl", "qwen3_vl_moe", "step3p7",
 })  # fmt: skip
+_OTHER_LAYOUT: Final = "its files hold matrices in a layout that is not read"
 _BEHIND_PADDING: Final = "it counts positions from its padding token on"
 #: Causal decoders by transformers' table that are not served, and why.
 REFUSED: Final = {
@@ -45,12 +46,15 @@ REFUSED: Final = {
     "falcon_h1": "its states give no finite numbers step by step",
     "gemma4_assistant": "it drafts from the states of another model",
     "gemma4_unified_assistant": "it drafts from the states of another model",
-    "inkling2_text": "its files hold matrices in an order that is not read",
+    "inkling2_loop_text": _OTHER_LAYOUT,
+    "inkling2_text": _OTHER_LAYOUT,
+    "lara_mini": _OTHER_LAYOUT,
     "minimax": "it keeps its states in a cache of its own",
     "moshi": "it makes sound besides text",
     "musicgen": "it makes sound",
     "musicgen_melody": "it makes sound",
     "openai-gpt": "it keeps nothing of a sequence",
+    "param2moe": _OTHER_LAYOUT,
     "prophetnet": "it takes no more than one token at a time",
     "recurrent_gemma": "its modules keep the state of one sequence",
     "reformer": "it keeps its states in a cache of its own",
@@ -58,6 +62,7 @@ REFUSED: Final = {
     "roberta-prelayernorm": _BEHIND_PADDING,
     "roformer": "it numbers the positions of every step anew",
     "rwkv": "it keeps its states in a cache of its own",
+    "sarvam_moe": _OTHER_LAYOUT,
     "xlm": "it keeps nothing of a sequence",
     "xlm-roberta": _BEHIND_PADDING,
     "xlm-roberta-xl": _BEHIND_PADDING,

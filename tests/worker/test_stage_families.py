@@ -156,7 +156,6 @@ def test_the_fused_plan_is_the_plan_transformers_publishes():
 
 
 def test_the_cache_goes_by_the_name_that_the_forward_pass_has_for_it():
-    """transformers 5.27 calls it `cache`, and warns of the earlier name."""
     passes = (lambda cache, **more: 0, lambda cache_params, **more: 0, lambda past_key_values, **more: 0)
     found = [cache_keyword(SimpleNamespace(forward=forward)) for forward in passes]
     assert found == ["cache", "cache_params", "past_key_values"]

@@ -163,11 +163,11 @@ def _expert_styles(layers: nn.ModuleList) -> Iterator[tuple[str, str]]:
     """Yield the styles that cut each expert like an MLP. transformers' own plans give each shard whole experts."""
     for layer in layers:
         for path, module in layer.named_modules():
-            if not is_experts(module) or module.is_transposed or module.has_bias or module.has_post_expert_norm:
+            if not is_experts(module) or module.has_bias or module.has_post_expert_norm:
                 continue
             if module.has_gate and module.is_concatenated:
-                yield f"{path}.gate_up_proj", "packed_colwise"
-                yield f"{path}.down_proj", "rowwise"
+                yield f"{path}.gate_up_proj", "packed_rowwise" if module.is_transposed else "packed_colwise"
+                yield f"{path}.down_proj", "colwise" if module.is_transposed else "rowwise"
                 yield path, "all_reduce"
 
 

@@ -160,7 +160,11 @@ def _kept_by_indexer(module: Any) -> int:
     size = int(getattr(module, "index_head_dim", None) or getattr(module, "head_dim", None) or 0)
     if hasattr(module, "kv_proj"):  # what it compresses, the gates for that, and the result
         return size + 2 * int(module.kv_proj.out_features)
-    return 2 * size + 1 if hasattr(module, "index_kpool") else size
+    if hasattr(module, "index_kpool"):  # likewise
+        return 3 * size
+    if hasattr(module, "compress_ratio"):  # the key, its rotary cosines and sines at most, and the result
+        return 4 * size
+    return size
 
 
 def _kept_by_attention(layer: nn.Module, modules: dict[str, nn.Module], config: Any, *, with_state: bool) -> int:

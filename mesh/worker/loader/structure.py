@@ -23,6 +23,8 @@ from mesh.worker.loader.boundary import Boundary, CarriedState, handed_on
 _FORMS = (0, 2, 1, 3)
 #: The paths of encoders for other modalities.
 _ENCODER = re.compile("vision|visual|image|audio|projector")
+#: The end of a rotary embedding's path. Every stage computes that module itself.
+_ROTARY = "rotary_emb"
 _TAKES_MORE = "its layers take more than the hidden states of the layer before"
 
 
@@ -49,7 +51,7 @@ class ModelStructure:
     @property
     def everywhere(self) -> frozenset[str]:
         """The paths of the modules whose weights every stage needs: rotary embeddings may learn their frequencies."""
-        return frozenset(path for path in self.before if path.endswith("rotary_emb"))
+        return frozenset(path for path in self.before if path.endswith(_ROTARY))
 
 
 class _Done(Exception):
@@ -158,8 +160,9 @@ def _look(model: Any, layers: nn.ModuleList, seen: _Seen, form: int, device: str
         hooks.append(embedding.register_forward_hook(lambda module, given, found: found.detach().requires_grad_() * 1))
     if head is not None:
         hooks.append(head.register_forward_pre_hook(_stop))
-    inside = {id(parameter) for parameter in layers.parameters()}
-    outside = [parameter for parameter in model.parameters() if id(parameter) not in inside]
+    rotary = (module for path, module in model.named_modules() if path.endswith(_ROTARY))
+    at_hand = {id(parameter) for module in (layers, *rotary) for parameter in module.parameters()}
+    outside = [parameter for parameter in model.parameters() if id(parameter) not in at_hand]
     config = model.config.get_text_config(decoder=True)
     former = [layer.forward for layer in layers]
     for place, layer in enumerate(layers):

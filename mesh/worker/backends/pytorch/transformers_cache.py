@@ -43,6 +43,8 @@ _UNCOMPRESSED: Final = {
     DynamicCompressedLayer: DynamicLayer,
     DynamicSlidingWindowCompressedLayer: DynamicSlidingWindowLayer,
 }
+#: A recurrent entry's count of positions. It is raised in place, so each pass gets its own, and no snapshot keeps it.
+_LENGTH: Final = "cumulative_length_linear"
 #: Families that merge the dimensions of sequences and heads with `view`.
 _CONTIGUOUS: Final = ("gpt_neox_japanese",)
 
@@ -283,6 +285,8 @@ class BatchCache:
         if self.past and self._sequences[0].snapshots:
             places = zip(self._sequences, self._positions, strict=True)
             vars(entry).update(_joined([sequence.snapshots[position][layer] for sequence, position in places]))
+        if hasattr(entry, _LENGTH):
+            setattr(entry, _LENGTH, torch.tensor(self.past))
         if kind.paged:
             # Not the object itself: a cycle would keep the gathered tensors until the collector runs.
             entry.batch, entry.layer, entry.is_initialized = weakref.proxy(self), layer, True
@@ -346,7 +350,7 @@ def _split(attributes: dict[Any, Any], count: int) -> list[dict[Any, Any]]:
 
     Tensors are copies: a view would keep the states of the whole batch alive.
     """
-    attributes = {key: value for key, value in attributes.items() if key != "batch"}
+    attributes = {key: value for key, value in attributes.items() if key not in ("batch", _LENGTH)}
     found = [dict(attributes) for _ in range(count)]
     for key, value in attributes.items():
         if count > 1 and (isinstance(value, dict) or (isinstance(value, torch.Tensor) and value.dim())):

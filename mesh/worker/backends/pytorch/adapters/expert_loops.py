@@ -26,21 +26,6 @@ def adapt_dbrx(module: Any, current: CurrentPass) -> None:
     module.forward = forward
 
 
-def adapt_longcat(module: Any, current: CurrentPass) -> None:
-    """Adapt LongCat's experts, of which those after the routed ones return their input."""
-    routed = module.num_routed_experts
-
-    def forward(states: torch.Tensor, chosen: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
-        experts, order = chosen.flatten().sort()
-        x, real = states[order // chosen.shape[1]], experts.clamp(max=routed - 1)
-        gate, up = _linear(x, module.gate_up_proj[:routed], real).chunk(2, -1)
-        found = _linear(module.act_fn(gate) * up, module.down_proj, real)
-        return _mixed(torch.where(experts[:, None] < routed, found, x), order, weights)
-
-    if routed:
-        module.forward = forward
-
-
 def adapt_jetmoe(module: Any, current: CurrentPass) -> None:
     """Adapt one matrix of JetMoE's experts, which gets its rows sorted by expert."""
 

@@ -19,7 +19,6 @@ _ADAPTERS: Final[dict[str, Callable[[Any, CurrentPass], None]]] = {
     "Llama4TextAttention": positions.adapt_query_temperature,
     "DbrxExperts": expert_loops.adapt_dbrx,
     "JetMoeParallelExperts": expert_loops.adapt_jetmoe,
-    "LongcatFlashExperts": expert_loops.adapt_longcat,
     "MiniMaxM3VLAttention": sparse_attention.adapt_block_maxima,
 }
 
