@@ -7,7 +7,7 @@ groups share a pass, and a sequence can be cut back and forked anywhere.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -15,14 +15,23 @@ from transformers.cache_utils import Cache
 
 from mesh.worker.backends.pytorch.accelerated.paged_attention import to_device
 
-if TYPE_CHECKING:
-    from mesh.worker.backends.pytorch.transformers_cache import BatchCache
+
+class PassRows(Protocol):
+    """The cached rows of one forward pass. See `mesh.worker.backends.pytorch.transformers_cache.BatchCache`."""
+
+    pool: Any
+    past: int
+    count: int
+
+    def append(self, layer: int, name: str, rows: torch.Tensor, first: int) -> torch.Tensor: ...
+
+    def read(self, layer: int, name: str, columns: np.ndarray) -> torch.Tensor: ...
 
 
 class PagedCache(Cache):  # type: ignore[misc]
-    """A transformers cache whose compressed states are stored in the block pool, through a `BatchCache`."""
+    """A transformers cache whose compressed states are stored in the block pool."""
 
-    def __init__(self, layers: list[Any], batch: BatchCache, positions: np.ndarray) -> None:
+    def __init__(self, layers: list[Any], batch: PassRows, positions: np.ndarray) -> None:
         super().__init__(layers=layers)
         self._batch = batch
         #: The position of each sequence's first new row, [sequences, 1].
