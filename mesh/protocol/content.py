@@ -48,10 +48,10 @@ def from_url(where: str, url: str) -> bytes:
 
 
 def from_base64(where: str, encoded: str) -> bytes:
-    """Decode base64, which may have line breaks or lack its padding. Raises RequestError."""
-    bare = "".join(encoded.split()).rstrip("=")
+    """Decode base64 of either alphabet, which may have line breaks or lack its padding. Raises RequestError."""
+    bare = "".join(encoded.split()).rstrip("=").replace("-", "+").replace("_", "/")
     try:
-        return base64.b64decode(bare + "=" * (-len(bare) % 4), altchars=b"-_", validate=True)
+        return base64.b64decode(bare + "=" * (-len(bare) % 4), validate=True)
     except ValueError:
         raise RequestError(f"{where}: the image is not valid base64", field=where) from None
 
