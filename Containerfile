@@ -12,10 +12,11 @@ RUN micromamba create --yes --prefix /opt/ucx --override-channels --channel cond
 
 FROM ucx-${UCX} AS ucx
 
-FROM python:3.14-slim AS build
+# With a compiler, for miniupnpc.
+FROM python:3.14 AS build
 WORKDIR /source
 COPY . .
-RUN pip wheel --no-deps --wheel-dir /wheel .
+RUN pip wheel --no-deps --wheel-dir /wheel --constraint constraints.txt . miniupnpc
 
 FROM python:3.14-slim
 ARG UCX
@@ -24,7 +25,7 @@ COPY --from=build /wheel /source/constraints.txt /wheel/
 # The constraints name PyTorch's builds for CPUs; the one that was asked for is there already.
 RUN pip install --no-cache-dir ${TORCH} \
     && grep -v '^torch==' /wheel/constraints.txt > /wheel/others.txt \
-    && pip install --no-cache-dir --constraint /wheel/others.txt /wheel/*.whl miniupnpc \
+    && pip install --no-cache-dir --constraint /wheel/others.txt /wheel/*.whl \
     && if [ "${UCX}" = 1 ]; then pip install --no-cache-dir --constraint /wheel/others.txt ucxx-cu13; fi
 COPY --from=ucx /opt/ucx /opt/ucx
 ENV UCX_HOME=/opt/ucx

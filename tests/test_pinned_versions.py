@@ -25,6 +25,7 @@ ROOT = Path(__file__).resolve().parent.parent
 )
 def test_the_pinned_versions_fit_each_other(python, platform):
     command = [sys.executable, "-m", "uv", "pip", "compile", "--quiet", "--only-binary", ":all:"]
+    command += ["--no-binary", "miniupnpc"]  # it has no wheels since Python 3.14
     command += ["--python-version", python, "--python-platform", platform]
     command += ["--extra", "dev", "--extra", "ucx", "--constraints", "constraints.txt", "pyproject.toml"]
     environment = {name: value for name, value in os.environ.items() if not name.startswith("UV_")}
