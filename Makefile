@@ -23,6 +23,7 @@
 #   make nftables install iproute2 and nftables for the tests of sites behind routers (Debian, as root)
 #   make kube     install what the tests of Kubernetes run, where it is missing (micromamba)
 #   make vulkan   install a software GPU for the tests of llama.cpp, where it is missing (micromamba)
+#   make kernels  compile what that GPU would otherwise compile within a test's deadline
 #   make proto    regenerate mesh/wire from proto/
 #   make clean    remove what was built; `make distclean` also .venv and .models
 #
@@ -54,7 +55,7 @@ export TOKENIZERS_PARALLELISM := false
 export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: setup demo test test-all quick long newer-llama combinations rdma rdma-setup arm nat check lint types types-darwin
-.PHONY: wheel slim slim-pinned lowest bench docs tools browser nftables kube vulkan format proto clean distclean
+.PHONY: wheel slim slim-pinned lowest bench docs tools browser nftables kube vulkan kernels format proto clean distclean
 
 setup: $(VENV)/.compiled $(MODEL).Q4_1.gguf
 	@$(BIN)/python -m compileall -q mesh transport topology simulations benchmarks
@@ -189,6 +190,9 @@ kube: | $(VENV)/.created
 
 vulkan: | $(VENV)/.created
 	scripts/install_vulkan
+
+kernels: setup tools
+	$(BIN)/python -m tests.support.vulkan
 
 format: setup
 	$(BIN)/ruff check --fix .

@@ -2,6 +2,11 @@
 
 It has memory and kernels of its own, and compiles each kernel at its first use, in seconds, for each type of
 weights, length of heads and count of rows up to 8. So all tests use one tiny model; Mesa keeps the kernels on disk.
+
+    python -m tests.support.vulkan
+
+compiles the kernels of the trial that precedes a peer's first load. They take 45 s of a core, and three times as long
+beside other tests, which is more than a test waits for a job.
 """
 
 import functools
@@ -157,3 +162,15 @@ def _call(index, method, arguments, options):
     if getattr(result, "states", None) is not None:
         return result._replace(states=bytes(result.states))
     return result
+
+
+def _compile_trials():
+    from mesh.worker.checks.build_trial import Setup, fault
+
+    for setup in (Setup(DEVICE), Setup(DEVICE, GROUP["ggml_members"]), Setup(DEVICE, sharded=True)):
+        assert not (found := fault(setup)), found
+
+
+if __name__ == "__main__" and _DRIVERS:
+    _enter()
+    _compile_trials()
