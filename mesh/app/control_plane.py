@@ -15,7 +15,16 @@ from itertools import chain
 import trio
 
 from mesh.app.datadir import DataDir
-from mesh.app.members import InThread, capabilities, listed_by, ports_of, remember_members, trusts_fabric, watch_members
+from mesh.app.members import (
+    InThread,
+    capabilities,
+    is_serving,
+    listed_by,
+    ports_of,
+    remember_members,
+    trusts_fabric,
+    watch_members,
+)
 from mesh.app.peer import Peer
 from mesh.app.reaching import PeerDialer
 from mesh.app.sleeping import work_of_devices, work_of_peer
@@ -34,6 +43,7 @@ from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.host.workers import WorkerPool
 from mesh.daemon.jobs.appointments import Appointments
 from mesh.daemon.jobs.model import Inspector
+from mesh.daemon.jobs.protected import ProtectedJobs
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.network.measuring import LinkMeasurer
 from mesh.daemon.network.nat.paths import Switching
@@ -272,6 +282,13 @@ class ControlPlane:
         )
         self.peer.departure = self.power.departure
         self.peer.presence.power, self.peer.presence.remembered = self.power.described, self.power.records.last_seen
+        self.protected = ProtectedJobs(
+            site,
+            published=lambda: read_failures(gossip) | self.peer.elsewhere(),
+            running=self.peer.all_jobs,
+            withdrawn=self.peer.withdrawn,
+            is_serving=partial(is_serving, gossip, self.view),
+        )
         self.any_job = AnyJob(
             self.registry,
             self.view,
@@ -281,6 +298,7 @@ class ControlPlane:
             direct=self.direct,
             restart_wait_s=config.restart_wait_s,
             failed=partial(read_failures, gossip),
+            protected=self.protected,
             cache_salt=s.prefixes.salt if s.prefixes else lambda user: b"",
         )
         #: Resolves the names of models; None in a simulation, which has no files.
@@ -435,7 +453,7 @@ class ControlPlane:
         nursery.start_soon(self.keeper.run, partial(gossip.events, "jobs"))
         nursery.start_soon(self.listed.run)
         nursery.start_soon(watch_members, gossip, self.registry, self.view, self.peer.presence)
-        remember = partial(remember_members, presence=self.peer.presence)
+        remember = partial(remember_members, presence=self.peer.presence, protected=self.protected)
         nursery.start_soon(remember, gossip, data, self._around.config.site, cluster, self._around.in_thread)
 
     def needs_machine(self) -> bool:

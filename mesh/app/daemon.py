@@ -100,6 +100,7 @@ async def open_peer(
         control.peer.staying = base.nodes is None
         control.peer.presence.offline_since = data.offline_since()
         control.peer.presence.last_labels = data.site_labels()
+        control.protected.known = data.protected_jobs()
         control.load.activity.restore(data.usual_times())
         base.nursery.start_soon(control.load.keep_usual_times, data.keep_usual_times)
         control.introduce(data.known_peers(base.mesh))

@@ -23,6 +23,7 @@ from mesh.common.atomic_file import write_atomically
 from mesh.common.peer_lock import LOCK_FILE
 from mesh.common.stored_formats import check_folder, mark_folder, newer_format
 from mesh.daemon.host.activity import KeptTimes
+from mesh.daemon.jobs.protected import ProtectedJob
 from mesh.errors import ConfigError, DataDirInUse, MachineNotReady
 from mesh.gossip.membership.absent import KnownSite
 from mesh.gossip.membership.known_file import MAGIC, BadSnapshot, NewerKnownPeers, decode, encode
@@ -36,6 +37,7 @@ KNOWN_FILE = "known_peers"
 OFFLINE_FILE = "offline_since.json"
 LABELS_FILE = "site_labels.json"
 USUAL_TIMES_FILE = "usual_times.json"
+PROTECTED_FILE = "protected_jobs.json"
 #: An empty file that exists while the site is paused.
 PAUSED_FILE = "paused"
 #: The subfolders that are restricted to their owner (mode 0700), whoever created them.
@@ -172,6 +174,14 @@ class DataDir:
     def keep_usual_times(self, times: Mapping[str, KeptTimes]) -> None:
         """Save how long each device's steps usually take. If the disk is full, that is only logged."""
         self._keep_by_name(USUAL_TIMES_FILE, times)
+
+    def protected_jobs(self) -> dict[str, ProtectedJob]:
+        """The other sites' protected jobs when this peer last saved them, by id."""
+        return self._read_by_name(PROTECTED_FILE, dict[str, ProtectedJob])
+
+    def keep_protected_jobs(self, jobs: Mapping[str, ProtectedJob]) -> None:
+        """Save the other sites' protected jobs. If the disk is full, that is only logged."""
+        self._keep_by_name(PROTECTED_FILE, jobs)
 
     def _read_by_name[T](self, file: str, kind: type[dict[str, T]]) -> dict[str, T]:
         try:

@@ -15,6 +15,7 @@ from mesh.app.datadir import DataDir
 from mesh.common.codec import convert_valid
 from mesh.config import PeerConfig
 from mesh.daemon.host.weights.local_models import matches
+from mesh.daemon.jobs.protected import ProtectedJobs
 from mesh.daemon.network.device_entries import device_entries
 from mesh.daemon.network.presence import Presence, processor_name
 from mesh.daemon.network.view import MeshView
@@ -102,6 +103,12 @@ def listed_by(gossip: Gossip, view: MeshView) -> dict[str, list[str]]:
     return {site: convert_valid(entry, _SiteSettings).serve for site, entry in entries if view.alive(site)}
 
 
+def is_serving(gossip: Gossip, view: MeshView, site: str) -> bool:
+    """Whether a site is up and not drained. A peer that leaves drains first, and then ends its jobs."""
+    load = gossip.entry(site, "load")
+    return view.alive(site) and load is not None and not load.get("drained")
+
+
 def trusts_fabric(config: PeerConfig, gossip: Gossip, site: str) -> bool:
     """Whether this site and `site` each list the other in `trusted_fabric`."""
     theirs = convert_valid(gossip.entries("capabilities").get(site), _SiteSettings).trusted_fabric
@@ -141,9 +148,19 @@ async def watch_members(gossip: Gossip, registry: Registry, view: MeshView, pres
 
 
 async def remember_members(
-    gossip: Gossip, data: DataDir, site: str, cluster: str, in_thread: InThread, *, presence: Presence
+    gossip: Gossip,
+    data: DataDir,
+    site: str,
+    cluster: str,
+    in_thread: InThread,
+    *,
+    presence: Presence,
+    protected: ProtectedJobs,
 ) -> None:
-    """Save the known members, so that a restart finds the mesh without its seeds. Runs until cancelled."""
+    """Save the known members, so that a restart finds the mesh without its seeds, and their protected jobs.
+
+    Runs until cancelled.
+    """
 
     def save(known: list[KnownSite], since: dict[str, int]) -> None:
         data.keep_known_peers(cluster, known)
@@ -157,7 +174,7 @@ async def remember_members(
         return {each.site: at for each in known if (at := presence.offline_since.get(each.site))}
 
     kept: list[KnownSite] = []
-    kept_labels = presence.last_labels
+    kept_labels, kept_jobs = presence.last_labels, protected.known
     try:
         while True:
             await trio.sleep(REMEMBER_S)
@@ -169,6 +186,11 @@ async def remember_members(
             if (labels := presence.labels()) != kept_labels:
                 await in_thread(partial(data.keep_site_labels, labels))
                 kept_labels = labels
+            if (jobs := protected.known) != kept_jobs:
+                await in_thread(partial(data.keep_protected_jobs, jobs))
+                kept_jobs = jobs
     finally:
+        if protected.known != kept_jobs:
+            data.keep_protected_jobs(protected.known)
         # Not the members: two sites that stop together would each save that the other has left, and never call it.
         data.keep_offline_since(offline_since(gossip.known()))

@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from mesh.errors import JobFailed, JobNotFound, ModelError
+from mesh.errors import JobFailed, JobNotFound, ModelError, PeerUnreachable
 from mesh.names.catalog import catalog, family_of
 from mesh.names.forms import EXAMPLE, LATEST, last_part, words
 from mesh.protocol.options import nearest
@@ -24,6 +24,10 @@ class ProtectedJobFailed(JobFailed):
     """A name's protected job has failed, and any other job would lack its protection."""
 
 
+class OwnerDown(PeerUnreachable):
+    """A protected job's owner is down, and no other site goes on with the job."""
+
+
 def protected(name: str, job: str) -> str:
     """The message for a command that would load a model again, without the protection of the user's `job`."""
     return (
@@ -33,10 +37,13 @@ def protected(name: str, job: str) -> str:
 
 
 def failed_protected(name: str, job: str, error: object) -> ProtectedJobFailed:
-    """The error for a request whose protected `job` has failed."""
+    """The error for a request whose protected `job` has failed, or if `error` is OwnerDown, is out of reach."""
+    kept = f"{name:.100} is kept from some sites or users by job {job}"
+    if isinstance(error, OwnerDown):
+        return ProtectedJobFailed(f"{kept}, and {error}: start that site, or replace the job with `mesh submit`")
     return ProtectedJobFailed(
-        f"{name:.100} is kept from some sites or users by job {job}: at its owner, submit it again with its "
-        f"constraints, or end it with `mesh stop {job}`; it has failed: {error}"
+        f"{kept}: at its owner, submit it again with its constraints, or end it with `mesh stop {job}`; "
+        f"it has failed: {error}"
     )
 
 

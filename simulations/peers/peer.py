@@ -318,6 +318,7 @@ class SimulatedSite:
                 nursery.start_soon(files.measure_links)
             watch_evictions(control.registry, self.wrongly_evicted.append)
             gossip.publish(IDENTITY, identity.entry())
+            control.protected.known = self.disk.protected
             control.introduce(self.disk.known)
             services = control.services(cast("Any", None), cast("Any", None))
             issuing = IdentityServicer(

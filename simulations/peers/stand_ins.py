@@ -12,6 +12,7 @@ from msgspec import structs
 
 from mesh.common.codec import decode, encode
 from mesh.daemon.jobs.model import ModelInfo
+from mesh.daemon.jobs.protected import ProtectedJob
 from mesh.daemon.owner.restart.store import StoredJobs
 from mesh.daemon.owner.restart.stored import StoredJob
 from mesh.errors import ConfigError
@@ -51,6 +52,7 @@ class Disk:
 
     incarnation: int = 0
     known: list[KnownSite] = field(default_factory=list)
+    protected: dict[str, ProtectedJob] = field(default_factory=dict)
     served: dict[str, bytes] = field(default_factory=dict)
     ended: dict[str, bytes] = field(default_factory=dict)
     #: The files of sleep and wake, by name.
@@ -97,6 +99,11 @@ class Disk:
         """Save the list of known members, unless the disk is full."""
         if not self.full:
             self.known = list(known)
+
+    def keep_protected_jobs(self, jobs: Mapping[str, ProtectedJob]) -> None:
+        """Save the other sites' protected jobs, unless the disk is full."""
+        if not self.full:
+            self.protected = dict(jobs)
 
     def keep_site_labels(self, labels: Mapping[str, object]) -> None:
         """Keep nothing: a simulated site forgets the others' regions and vendors when it restarts."""

@@ -128,6 +128,31 @@ def test_no_site_loads_the_model_of_a_protected_job_that_has_failed(fleet, capsy
     assert post(fleet, "kim", model="notes", prompt="hi").status_code == 200
 
 
+def test_no_site_loads_the_model_of_a_protected_job_whose_owner_is_down(fleet, models, capsys):
+    def refusal():
+        return post(fleet, "lee", model="notes", prompt="hi").json().get("error", "")
+
+    fleet.sites["hub"].settings["model_stores"] = [str(models)]
+    fleet.leave("hub")
+    fleet.start("hub")
+    at_kim = ["-c", "sites=kim", "--for", "local@lee", "--peer", fleet.address("kim")]
+    assert main(["submit", "notes", *at_kim]) == 0
+    until(lambda: [job.state for job in live_jobs(fleet, "lee")] == ["ready"])
+    assert not refusal() and not fleet.workers("hub")
+    fleet.kill("kim")
+    until(lambda: not live_jobs(fleet, "lee"))
+    assert "its owner kim is down" in refusal() and not fleet.workers("hub")
+    fleet.leave("lee")
+    fleet.start("lee")
+    until(lambda: len(asked(fleet, "lee", lambda peer: peer.topology().sites)) == 2)
+    assert main(["run", "notes", "hi", "--peer", fleet.address("lee")]) != 0
+    assert "its owner kim is down" in capsys.readouterr().err and not fleet.workers("hub")
+    assert post(fleet, "hub", model="notes", prompt="hi").status_code == 200
+    assert "its owner kim is down" in refusal()
+    assert main(["submit", "notes", "--peer", fleet.address("lee")]) == 0
+    assert not refusal()
+
+
 def test_a_successor_that_computes_nothing_gets_no_text_and_answers_go_on_after_the_owner_is_lost(fleet):
     def events(prompt):
         body = {"model": job.id, "prompt": prompt, "stream": True, **options}

@@ -86,10 +86,13 @@ def test_the_time_of_a_loss_outlasts_a_restart_and_not_the_sites_return(presence
 
 async def test_the_time_of_a_loss_is_saved_by_a_peer_that_stops_right_after_it(presence, tmp_path, autojump_clock):
     gossip = SimpleNamespace(known=lambda: [KnownSite("bob", "127.0.0.1:7700", 1, "left")])
+    protected = SimpleNamespace(known={})
     presence.note("left", "bob")
     with DataDir(tmp_path / "data") as data:
         with trio.move_on_after(REMEMBER_S / 2):
-            await remember_members(gossip, data, "kim", "lab", trio.to_thread.run_sync, presence=presence)
+            await remember_members(
+                gossip, data, "kim", "lab", trio.to_thread.run_sync, presence=presence, protected=protected
+            )
         assert data.offline_since() == {"bob": 10**9}
 
 

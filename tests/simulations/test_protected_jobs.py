@@ -95,3 +95,61 @@ def test_a_protected_job_that_has_failed_comes_back_after_a_restart():
         mesh.stop("a")
         mesh.start("ab")
         assert mesh.served().id == job.id
+
+
+def refusal(mesh, site):
+    """Why a site loads no toy for its account's request; empty if it would."""
+    return mesh.ask(site, lambda client: client.lookup("toy")).protection
+
+
+def with_lost_owner(mesh, how="kill"):
+    """A job that only its owner a may compute, so that it has no successor. It names the account of b."""
+    job = mesh.submit({"sites": ["a"]}, users=["local@b"])
+    mesh.stop("a", how)
+    mesh.wait(30)
+    return job
+
+
+@pytest.mark.parametrize("how", ["kill", "leave"])
+def test_no_request_of_its_users_loads_the_model_of_a_protected_job_while_its_owner_is_down(how):
+    with running(gib=12.0) as mesh:
+        job = with_lost_owner(mesh, how)
+        assert f"job {job.id}, and its owner a is down" in refusal(mesh, "b") and not refusal(mesh, "c")
+        mesh.stop("b")
+        mesh.start("b", 5)
+        assert "its owner a is down" in refusal(mesh, "b")
+        mesh.start("a")
+        assert mesh.served().id == job.id and mesh.answers("b", job) and not refusal(mesh, "b")
+
+
+@pytest.mark.parametrize("constraints", [{}, AT_B])
+def test_a_submission_replaces_a_protected_job_whose_owner_is_down(constraints):
+    with running(gib=12.0) as mesh:
+        with_lost_owner(mesh)
+        mesh.ask("b", lambda client: client.submit("toy", "auto", constraints))
+        mesh.cancel("b", mesh.served())
+        assert not refusal(mesh, "b")
+
+
+def test_another_user_s_submission_does_not_replace_it():
+    with running(gib=12.0) as mesh:
+        with_lost_owner(mesh)
+        mesh.ask("c", lambda client: client.submit("toy", "auto"))
+        mesh.cancel("c", mesh.served())
+        assert "its owner a is down" in refusal(mesh, "b")
+
+
+@pytest.mark.parametrize("down", ["", "b"], ids=["seen", "missed"])
+def test_a_protected_job_that_was_stopped_is_forgotten_at_other_sites(down):
+    with running(gib=12.0) as mesh:
+        job = mesh.submit({"sites": ["a"]}, users=["local@b"])
+        mesh.wait(6)
+        mesh.stop(down)
+        mesh.cancel("a", job)
+        if down:
+            mesh.stop("a")
+            mesh.start("ab")
+        mesh.wait(10)
+        mesh.stop("a")
+        mesh.wait(30)
+        assert not refusal(mesh, "b")

@@ -24,6 +24,7 @@ import trio
 
 from mesh.daemon.jobs.ids import id_is_of, mark
 from mesh.daemon.jobs.memory import LOWEST
+from mesh.daemon.jobs.protected import ProtectedJobs
 from mesh.daemon.jobs.published import Elsewhere, PublishedJob
 from mesh.daemon.jobs.rights import MAX_PUBLISHED, Rights, User
 from mesh.daemon.network.view import MeshView
@@ -40,6 +41,7 @@ from mesh.errors import JobFailed, MeshError, PeerBusy, PeerUnreachable
 from mesh.models.gguf_names import without_gguf
 from mesh.names.entries import JobLocation
 from mesh.names.fingerprint import Fingerprint
+from mesh.names.refusals import OwnerDown
 from mesh.names.rules import is_in_catalog
 from mesh.protocol.job_states import RELOAD, JobState
 from mesh.rpc.channel import CANCEL_S, PLAN_S, PUBLISH_S, VERIFY_S, Connection
@@ -79,6 +81,7 @@ class AnyJob:
         direct: DirectRings | None = None,
         restart_wait_s: float = 0.0,
         failed: Elsewhere = dict,
+        protected: ProtectedJobs | None = None,
     ) -> None:
         """Set up the routing. Start `run` in a nursery next.
 
@@ -93,6 +96,7 @@ class AnyJob:
             direct: Answers requests for other peers' jobs from their rings at this site.
             restart_wait_s: How long a job that was restored from disk waits for its former sites.
             failed: As `elsewhere`, for the jobs that have failed last.
+            protected: Knows the protected jobs whose owners are down.
         """
         #: Called with the user, the prompt's tokens and the answer's when a request that entered the mesh here ends.
         self.on_usage: Callable[[str, int, int], None] = lambda user, prompt_tokens, tokens: None
@@ -110,6 +114,7 @@ class AnyJob:
         self._view = view
         self._elsewhere = elsewhere
         self._failed = failed
+        self._protected = protected
         self._forwarding_credentials = forwarding_credentials
         #: This event is set, and replaced, whenever any job's owner may have changed.
         self._owners_changed = trio.Event()
@@ -148,6 +153,8 @@ class AnyJob:
         """
         self._owners_changed.set()
         self._owners_changed = trio.Event()
+        if self._protected is not None:
+            self._protected.refresh()
         published = self._elsewhere() if self._forwarded else {}
         for replies, (job, site) in list(self._forwarded.items()):
             has_moved = job in self._registry or (job in published and published[job][0] != site)
@@ -158,7 +165,8 @@ class AnyJob:
     def known(self, caller: Caller) -> Iterator[JobLocation]:
         """Yield every known job that serves a model. This peer's own jobs come first, and include ended ones.
 
-        Of other peers' jobs that have failed, only the protected ones are among them.
+        Of other peers' jobs that have failed, only the protected ones are among them. The caller's protected jobs whose
+        owners are down count as failed.
         """
         user = user_of(caller, self._view.site)
         for coordinator in self._registry:
@@ -172,6 +180,10 @@ class AnyJob:
             if entry.protected and site != self._view.site:
                 location = self._with_origin(self._published_location(job_id, entry, user, is_account=is_account))
                 yield location._replace(state=JobState.FAILED, error=JobFailed(f"at {site}, {entry.error}"))
+        for job_id, job in self._protected.absent(user.name).items() if self._protected else ():
+            entry = PublishedJob(job.model, job.fingerprint, names=job.names, user=user.name, protected=True)
+            location = self._with_origin(self._published_location(job_id, entry, user, is_account=is_account))
+            yield location._replace(state=JobState.FAILED, error=OwnerDown(f"its owner {job.owner} is down"))
 
     def _with_origin(self, job: JobLocation) -> JobLocation:
         """Add what decides which names a job may take at this site."""

@@ -1,0 +1,101 @@
+"""Remembers other sites' protected jobs, so that their protection lasts while their owners are down. Pure.
+
+A job whose text only one site may see has no successor, and gossip forgets the job with that site. Its user's next
+request would then load the model at any site. The memory holds only for the users that the job names, so that a closed
+laptop does not take a model from all members.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from mesh.daemon.jobs.memory import LOWEST
+from mesh.daemon.jobs.published import Elsewhere, PublishedJob
+
+#: How many jobs are remembered: the latest.
+MAX_JOBS: Final = 1024
+
+
+class ProtectedJob(Struct, frozen=True):
+    """What this peer keeps of another site's protected job. The fields are those of its gossip entry."""
+
+    owner: str
+    model: str
+    names: tuple[str, ...]
+    fingerprint: str
+    #: Its submitter and the accounts that it is granted to.
+    users: frozenset[str]
+
+
+class ProtectedJobs:
+    """The protected jobs that other sites have published, and that nobody has stopped or replaced."""
+
+    def __init__(
+        self,
+        site: str,
+        *,
+        published: Elsewhere,
+        running: Callable[[], Iterable[tuple[str, PublishedJob]]],
+        withdrawn: Callable[[], Container[str]],
+        is_serving: Callable[[str], bool],
+    ) -> None:
+        """Begin without any job. Set `known` to what was saved before a restart.
+
+        Args:
+            site: This peer's site.
+            published: Returns the jobs that gossip has now, also failed ones.
+            running: Returns the id and the entry of every live job, also of this peer's.
+            withdrawn: Returns the ids of the jobs that their owners publish as stopped.
+            is_serving: Whether a site is up and not about to leave, so that a job which it omits has ended.
+        """
+        #: By id. A change replaces the dictionary, so that a thread may save it.
+        self.known: dict[str, ProtectedJob] = {}
+        self._site = site
+        self._published = published
+        self._running = running
+        self._withdrawn = withdrawn
+        self._is_serving = is_serving
+        self._absent: dict[str, ProtectedJob] = {}
+
+    def refresh(self) -> None:
+        """Learn the jobs that gossip has now, and forget those that were stopped or replaced."""
+        published = self._published()
+        missing = {job: each for job, each in self.known.items() if job not in published}
+        withdrawn, running = (self._withdrawn(), [entry for _, entry in self._running()]) if missing else ((), [])
+        self._absent = {
+            job: replace(each, users=users)
+            for job, each in missing.items()
+            if not (job in withdrawn or self._is_serving(each.owner)) and (users := _users_left(each, running))
+        }
+        present = {
+            job: ProtectedJob(owner, entry.model, entry.names, entry.fingerprint, _users(entry))
+            for job, (owner, entry) in published.items()
+            if entry.protected and owner != self._site
+        }
+        self.known = dict([*self._absent.items(), *present.items()][-MAX_JOBS:])
+
+    def absent(self, user: str) -> dict[str, ProtectedJob]:
+        """The user's protected jobs that gossip does not have now, by id."""
+        if any(user in each.users for each in self.known.values()):
+            self.refresh()
+        return {job: each for job, each in self._absent.items() if user in each.users}
+
+
+def _users(entry: PublishedJob) -> frozenset[str]:
+    return frozenset((entry.user, *(entry.granted or ())))
+
+
+def _users_left(job: ProtectedJob, running: Iterable[PublishedJob]) -> frozenset[str]:
+    """The users of a job who have not submitted its model again, and whom no other protected job of it names."""
+    users = job.users
+    for other in running:
+        if other.model == job.model or (job.fingerprint and other.fingerprint == job.fingerprint):
+            if other.protected:
+                users -= _users(other)
+            elif other.priority != LOWEST:
+                users -= {other.user}
+    return users
