@@ -19,6 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from mesh.common.libc import LIBC, checked
 from mesh.processes.limits import limit_processes
 from mesh.processes.sandbox import give_up_privileges
 
@@ -35,8 +36,6 @@ _POWERS: Final = 0xEB
 _NEW_NAMESPACE: Final = 0x20000
 _BIND, _RECURSIVE, _SLAVE = 0x1000, 0x4000, 0x80000
 _SET_DUMPABLE: Final = 4
-
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def are_given() -> bool:
@@ -71,7 +70,7 @@ def take(folder: Path, readable: Iterable[Path], groups: Collection[int] = ()) -
     os.setgroups(list(groups))
     _switch(account, real=account)
     give_up_privileges()
-    _libc.prctl(_SET_DUMPABLE, 1, 0, 0, 0)  # otherwise its own files in /proc would still belong to root
+    LIBC.prctl(_SET_DUMPABLE, 1, 0, 0, 0)  # otherwise its own files in /proc would still belong to root
 
 
 def _account_of(process: int) -> int:
@@ -105,9 +104,9 @@ def _uncover(paths: Iterable[Path]) -> None:
     """
     if sys.platform != "linux":
         return
-    if _libc.unshare(_NEW_NAMESPACE) or _libc.mount(None, b"/", None, _RECURSIVE | _SLAVE, None):
+    if LIBC.unshare(_NEW_NAMESPACE) or LIBC.mount(None, b"/", None, _RECURSIVE | _SLAVE, None):
         return
-    _libc.mount(b"proc", b"/proc", b"proc", 0, b"hidepid=invisible")  # refused before Linux 5.8
+    LIBC.mount(b"proc", b"/proc", b"proc", 0, b"hidepid=invisible")  # refused before Linux 5.8
     places = sorted({place for path in paths for place in (path, path.resolve())})
     closed = {place: folder for place in places if (folder := _closed_above(place)) is not None}
     opened = {place: os.open(place, os.O_PATH) for place in closed}
@@ -137,9 +136,8 @@ def _closed_above(path: Path) -> Path | None:
 
 
 def _mount(source: bytes, target: Path, kind: bytes | None, flags: int, options: bytes | None) -> None:
-    if _libc.mount(source, os.fsencode(target), kind, ctypes.c_ulong(flags), options):
-        code = ctypes.get_errno()
-        raise OSError(code, f"{target} cannot be shown to other accounts: {os.strerror(code)}")
+    result = LIBC.mount(source, os.fsencode(target), kind, ctypes.c_ulong(flags), options)
+    checked(result, f"{target} cannot be shown to other accounts")
 
 
 def main() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import signal
 import sys
@@ -11,6 +10,8 @@ import time
 from collections.abc import Container, Iterator
 from contextlib import suppress
 from typing import Final
+
+from mesh.common.libc import LIBC, checked
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36  # linux/prctl.h
 #: The max number of passes, 1 ms apart, for killing the further orphans that killed processes leave.
@@ -98,6 +99,4 @@ def end_session(leader: int) -> None:
 
 def _set(option: int, value: int) -> None:
     if sys.platform == "linux":
-        libc = ctypes.CDLL(None, use_errno=True)
-        if libc.prctl(option, value, 0, 0, 0):
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        checked(LIBC.prctl(option, value, 0, 0, 0))

@@ -7,7 +7,6 @@ as those that open sockets or reach other processes. Neither can be undone, and 
 
 from __future__ import annotations
 
-import ctypes
 import os
 import platform
 import struct
@@ -17,6 +16,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+from mesh.common.libc import LIBC, checked
 from mesh.processes import seccomp
 
 _SET_NO_NEW_PRIVS: Final = 38  # linux/prctl.h
@@ -45,8 +45,6 @@ _HARDWARE: Final = ("/sys/bus", "/sys/class", "/sys/dev", "/sys/module")
 #: Not /dev/shm: the shards of jobs that serve share memory there.
 _WRITABLE: Final = ("/dev/null",)
 
-_libc = ctypes.CDLL(None, use_errno=True)
-
 
 #: The only environment variables that confined processes inherit, since others may hold secrets. The last ones select
 #: the visible accelerators.
@@ -65,7 +63,7 @@ def lacking(private: Path) -> str:
     """Return why this machine cannot sandbox a process and keep it from reading `private`, or "" if it can."""
     if sys.platform != "linux" or platform.machine() not in seccomp.MACHINES:
         return f"tasks can be confined on Linux on x86-64 and ARM only, not on {sys.platform} on {platform.machine()}"
-    if _libc.syscall(_CREATE_RULESET, None, 0, _VERSION) < 1:
+    if LIBC.syscall(_CREATE_RULESET, None, 0, _VERSION) < 1:
         return "this kernel has no Landlock (Linux 5.13 or newer, with `landlock` among its `lsm=`)"
     for folder in _readable_by_all():
         if private.resolve().is_relative_to(folder.resolve()):
@@ -103,11 +101,11 @@ def of_python() -> set[Path]:
 def _landlock(readable: Iterable[Path], writable: Iterable[Path]) -> None:
     if sys.platform != "linux":
         raise OSError("Landlock needs Linux")
-    version = _check(_libc.syscall(_CREATE_RULESET, None, 0, _VERSION))
+    version = _check(LIBC.syscall(_CREATE_RULESET, None, 0, _VERSION))
     every = (1 << _RIGHTS.get(version, _MAX_RIGHTS)) - 1
     # struct landlock_ruleset_attr: files, network (seccomp's part), scopes.
     rules = struct.pack("=QQQ", every, 0, _SCOPED if version >= _SCOPES_FROM else 0)
-    ruleset = _check(_libc.syscall(_CREATE_RULESET, rules, len(rules), 0))
+    ruleset = _check(LIBC.syscall(_CREATE_RULESET, rules, len(rules), 0))
     for paths, rights in ((readable, _READ), (writable, every)):
         for path in paths:
             try:
@@ -116,20 +114,17 @@ def _landlock(readable: Iterable[Path], writable: Iterable[Path]) -> None:
                 continue
             allowed = rights if path.is_dir() else rights & _OF_FILES
             rule = struct.pack("=Qi", allowed, place)  # struct landlock_path_beneath_attr
-            _check(_libc.syscall(_ADD_RULE, ruleset, _PATH_BENEATH, rule, 0))
+            _check(LIBC.syscall(_ADD_RULE, ruleset, _PATH_BENEATH, rule, 0))
             os.close(place)
-    _check(_libc.syscall(_RESTRICT_SELF, ruleset, 0))
+    _check(LIBC.syscall(_RESTRICT_SELF, ruleset, 0))
     os.close(ruleset)
 
 
 def give_up_privileges() -> None:
     """Drop all capabilities and set no_new_privs, so that setuid programs grant none either. Raises OSError."""
-    _check(_libc.prctl(_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
-    _check(_libc.capset(struct.pack("=Ii", 0x20080522, 0), bytes(24)))  # linux/capability.h, version 3
+    _check(LIBC.prctl(_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
+    _check(LIBC.capset(struct.pack("=Ii", 0x20080522, 0), bytes(24)))  # linux/capability.h, version 3
 
 
 def _check(result: int) -> int:
-    if result < 0:
-        code = ctypes.get_errno()
-        raise OSError(code, f"this process cannot be confined: {os.strerror(code)}")
-    return result
+    return checked(result, "this process cannot be confined")

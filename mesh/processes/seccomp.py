@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import ctypes
 import errno
-import os
 import platform
 import struct
 from collections.abc import Mapping
 from typing import Final
+
+from mesh.common.libc import LIBC, checked
 
 #: linux/prctl.h, linux/seccomp.h.
 _SET_SECCOMP, _FILTER = 22, 2
@@ -77,10 +78,7 @@ def refuse(*, network: bool, shared: bool) -> None:
     program = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *step) for step in steps))
     # struct sock_fprog: the number of instructions, and their address.
     described = struct.pack("@HP", len(steps), ctypes.addressof(program))
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.prctl(_SET_SECCOMP, _FILTER, described, 0, 0):
-        code = ctypes.get_errno()
-        raise OSError(code, f"no system call can be refused to this process: {os.strerror(code)}")
+    checked(LIBC.prctl(_SET_SECCOMP, _FILTER, described, 0, 0), "no system call can be refused to this process")
 
 
 def _numbers(calls: _Calls) -> list[int]:

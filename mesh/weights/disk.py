@@ -14,6 +14,8 @@ import tempfile
 import time
 from pathlib import Path
 
+from mesh.common.libc import LIBC, checked
+
 #: macOS's command of `fcntl`, and Linux's FALLOC_FL_KEEP_SIZE | FALLOC_FL_PUNCH_HOLE.
 _F_PUNCHHOLE, _PUNCH_HOLE = 99, 3
 _CORE_FOUNDATION = "/System/Library/Frameworks/CoreFoundation.framework/CoreFoundation"
@@ -64,9 +66,7 @@ def punch_hole(descriptor: int, offset: int, length: int) -> None:
         if length := length - length % os.fstatvfs(descriptor).f_frsize:
             fcntl.fcntl(descriptor, _F_PUNCHHOLE, struct.pack("IIqq", 0, 0, offset, length))
     else:
-        fallocate = ctypes.CDLL(None, use_errno=True).fallocate
-        if fallocate(descriptor, _PUNCH_HOLE, ctypes.c_int64(offset), ctypes.c_int64(length)):
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        checked(LIBC.fallocate(descriptor, _PUNCH_HOLE, ctypes.c_int64(offset), ctypes.c_int64(length)))
 
 
 def has_holes(folder: Path) -> bool:
