@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import binascii
 import hashlib
 import re
 
@@ -49,10 +48,10 @@ def from_text(prefix: str, text: object, what: str, limit_bytes: int) -> bytes:
         raise Damaged(f"{what}: {newer_format(int(theirs[2]), int(ours[2]))}")
     if not line.startswith(prefix):
         raise Damaged(f"{what}: does not start with {prefix!r}; copy all of it")
-    body = line[len(prefix) :]
+    body = line[len(prefix) :].replace("-", "+").replace("_", "/")
     try:
-        data = base64.b64decode((body + "=" * (-len(body) % 4)).encode("ascii"), altchars=b"-_", validate=True)
-    except ValueError, binascii.Error:
+        data = base64.b64decode(body + "=" * (-len(body) % 4), validate=True)
+    except ValueError:
         raise Damaged(f"{what}: holds a character that does not belong there; copy all of it") from None
     if not _CHECK_BYTES < len(data) <= limit_bytes + _CHECK_BYTES:
         raise Damaged(f"{what}: a part is missing; copy all of it")
