@@ -253,14 +253,22 @@ class RecordedJob:
             raise ValueError(f"not the record of a job: {error!r}") from None
 
 
+@dataclass
+class _Sent:
+    """What a successor has of one request."""
+
+    stream: RecordedStream
+    #: How many of its tokens; infinite if it is to get none.
+    tokens: float
+    ring: str = ""
+
+
 class SuccessorCursor:
     """Tracks how much of a job's record one successor has been sent."""
 
     def __init__(self) -> None:
         self._job = b""
-        self._streams: dict[str, RecordedStream] = {}
-        self._tokens: dict[str, float] = {}
-        self._rings: dict[str, str] = {}
+        self._sent: dict[str, _Sent] = {}
 
     def delta(
         self, job: bytes, streams: Iterable[RecordedStream], rings: Mapping[str, str] = MappingProxyType({})
@@ -273,32 +281,30 @@ class SuccessorCursor:
         self._job = job
         live = {stream.message.request: stream for stream in streams if not stream.over and self._fits(stream)}
         # A client may ask again under the id of a request that has just ended. That is a new request.
-        for request in [request for request, stream in self._streams.items() if live.get(request) is not stream]:
-            del self._streams[request], self._tokens[request]
-            self._rings.pop(request, None)
+        for request in [request for request, sent in self._sent.items() if live.get(request) is not sent.stream]:
+            del self._sent[request]
             record.over.append(request)
         new_bytes = 0
         for request, stream in live.items():
-            known = self._tokens.get(request)
-            if known is None:
-                if len(self._tokens) >= MAX_REQUESTS or new_bytes >= DELTA_BYTES:
+            if is_new := request not in self._sent:
+                if len(self._sent) >= MAX_REQUESTS or new_bytes >= DELTA_BYTES:
                     continue
                 packed = stream.message.SerializeToString()
                 new_bytes += len(packed)
                 record.requests.add(id=request, user=stream.user, request=packed)
-                known = math.inf if _is_scored(stream) else 0
-            if len(stream.tokens) > known:
-                entry = record.requests[-1] if request not in self._tokens else record.requests.add(id=request)
-                entry.tokens[:] = stream.tokens[int(known) :]
-                known = len(stream.tokens)
-            if (ring := rings.get(request, "")) and ring != self._rings.get(request):
-                self._rings[request] = record.requests.add(id=request).ring = ring
-            self._streams[request], self._tokens[request] = stream, known
+                self._sent[request] = _Sent(stream, math.inf if _is_scored(stream) else 0)
+            sent = self._sent[request]
+            if len(stream.tokens) > sent.tokens:
+                entry = record.requests[-1] if is_new else record.requests.add(id=request)
+                entry.tokens[:] = stream.tokens[int(sent.tokens) :]
+                sent.tokens = len(stream.tokens)
+            if (ring := rings.get(request, "")) and ring != sent.ring:
+                sent.ring = record.requests.add(id=request).ring = ring
         return record if record.ByteSize() else None
 
     def has_sent(self, stream: RecordedStream) -> bool:
         """Whether the successor has this request."""
-        return self._streams.get(stream.message.request) is stream
+        return (sent := self._sent.get(stream.message.request)) is not None and sent.stream is stream
 
     def _fits(self, stream: RecordedStream) -> bool:
         """Whether a request fits into the record. One that was sent is not measured again: that serialises it."""
