@@ -13,8 +13,6 @@ import numpy as np
 import torch
 from transformers.cache_utils import Cache
 
-from mesh.worker.backends.pytorch.accelerated.paged_attention import to_device
-
 
 class PassRows(Protocol):
     """The cached rows of one forward pass. See `mesh.worker.backends.pytorch.transformers_cache.BatchCache`."""
@@ -22,6 +20,8 @@ class PassRows(Protocol):
     pool: Any
     past: int
     count: int
+
+    def tensor(self, values: np.ndarray) -> torch.Tensor: ...
 
     def append(self, layer: int, name: str, rows: torch.Tensor, first: int) -> torch.Tensor: ...
 
@@ -49,7 +49,7 @@ class PagedCache(Cache):  # type: ignore[misc]
         size, span = map(int, stored.split()[-2:])
         places = self._positions // size * size + np.arange(size - span, size)
         absent = (places < 0) | (places >= self._positions)
-        return self._read(layer_idx, stored, places).masked_fill(self._tensor(absent[..., None]), 0)
+        return self._read(layer_idx, stored, places).masked_fill(batch.tensor(absent[..., None]), 0)
 
     def update_compressed_states(  # noqa: PLR0917 - transformers' signature
         self,
@@ -69,14 +69,14 @@ class PagedCache(Cache):  # type: ignore[misc]
         """
         batch = self._batch
         group, within = np.divmod(self._positions % group_size + np.arange(query_length), group_size)
-        sequences = self._tensor(np.arange(len(states))[:, None])
+        sequences = batch.tensor(np.arange(len(states))[:, None])
         if tail is not None and groups is not None:
             span = tail.shape[1]
             inputs = torch.cat((groups, tail[:, None]), 1)
-            rows = inputs[sequences, self._tensor(group), self._tensor(span - group_size + within)]
+            rows = inputs[sequences, batch.tensor(group), batch.tensor(span - group_size + within)]
             # The name tells the sizes also to a stage that gets these rows from another.
             batch.append(layer_idx, f"{name} inputs {group_size} {span}", rows, batch.past)
-        rows = states[sequences, self._tensor(np.minimum(group, states.shape[1] - 1))]
+        rows = states[sequences, batch.tensor(np.minimum(group, states.shape[1] - 1))]
         batch.append(layer_idx, name, rows, batch.past)
         ends = np.arange(0, batch.past + query_length, group_size) + group_size - 1
         return self._read(layer_idx, name, ends)
@@ -86,6 +86,3 @@ class PagedCache(Cache):  # type: ignore[misc]
         batch = self._batch
         columns = batch.past - self._positions + np.maximum(places, 0)
         return batch.read(layer, name, np.minimum(columns, batch.past + batch.count - 1))
-
-    def _tensor(self, values: np.ndarray) -> torch.Tensor:
-        return to_device(np.ascontiguousarray(values), self._batch.pool.device)

@@ -246,6 +246,10 @@ class BatchCache:
         entries = [self._entry(layer, kind) for layer, kind in enumerate(pool.kinds)]
         self.cache = PagedCache(entries, weakref.proxy(self), np.array(positions))
 
+    def tensor(self, values: np.ndarray) -> torch.Tensor:
+        """Copy an array to the cache's device."""
+        return to_device(np.ascontiguousarray(values), self.pool.device)
+
     def padding_mask(self) -> torch.Tensor | None:
         """transformers' `attention_mask` [sequences, past + count]; None where no sequence is padded."""
         if min(self._positions) == self.past:

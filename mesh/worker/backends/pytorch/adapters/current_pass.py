@@ -5,9 +5,7 @@ from __future__ import annotations
 import weakref
 
 import numpy as np
-import torch
 
-from mesh.worker.backends.pytorch.accelerated.paged_attention import to_device
 from mesh.worker.backends.pytorch.transformers_cache import BatchCache
 
 
@@ -31,7 +29,3 @@ class CurrentPass:
     def columns(self) -> int:
         """The columns of the cache, with the new rows."""
         return self.batch.past + self.batch.count
-
-    def tensor(self, values: np.ndarray) -> torch.Tensor:
-        """Copy an array to the shard's device."""
-        return to_device(np.ascontiguousarray(values), self.batch.pool.device)

@@ -30,7 +30,7 @@ def adapt_jetmoe(module: Any, current: CurrentPass) -> None:
     """Adapt one matrix of JetMoE's experts, which gets its rows sorted by expert."""
 
     def forward(x: torch.Tensor, counts: list[int]) -> torch.Tensor:
-        return _linear(x, module.weight, current.tensor(np.repeat(np.arange(len(counts)), counts)))
+        return _linear(x, module.weight, current.batch.tensor(np.repeat(np.arange(len(counts)), counts)))
 
     module.forward = forward
 

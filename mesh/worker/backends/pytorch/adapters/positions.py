@@ -12,7 +12,7 @@ from mesh.worker.backends.pytorch.adapters.current_pass import CurrentPass
 def adapt_position_embedding(module: Any, current: CurrentPass) -> None:
     """Adapt the learned or sinusoidal position embedding of BART and its kin."""
     offset = getattr(module, "offset", 0)
-    module.forward = lambda *args, **options: module.weight[current.tensor(current.places + offset)]
+    module.forward = lambda *args, **options: module.weight[current.batch.tensor(current.places + offset)]
 
 
 def adapt_computed_positions(module: Any, current: CurrentPass) -> None:
@@ -22,7 +22,7 @@ def adapt_computed_positions(module: Any, current: CurrentPass) -> None:
     def forward(input_ids: torch.Tensor, **options: Any) -> torch.Tensor:
         nonlocal table
         table = table.to(input_ids.device)
-        found: torch.Tensor = table[current.tensor(current.places + module.padding_idx + 1)]
+        found: torch.Tensor = table[current.batch.tensor(current.places + module.padding_idx + 1)]
         return found
 
     module.forward = forward
@@ -40,7 +40,7 @@ def adapt_query_temperature(attention: Any, current: CurrentPass) -> None:
     attention.attn_temperature_tuning = False
 
     def scaled(module: Any, inputs: Any, queries: torch.Tensor) -> torch.Tensor:
-        periods = current.tensor((current.places + 1) // int(attention.floor_scale))
+        periods = current.batch.tensor((current.places + 1) // int(attention.floor_scale))
         scales: torch.Tensor = periods.float().log1p() * attention.attn_scale + 1.0
         return (queries * scales[..., None]).to(queries.dtype)
 

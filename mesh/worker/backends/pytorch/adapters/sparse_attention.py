@@ -22,7 +22,7 @@ def adapt_block_maxima(attention: Any, current: CurrentPass) -> None:
     def by_position(cached: torch.Tensor) -> torch.Tensor:
         if not current.padding.any():
             return cached
-        columns = current.tensor(np.minimum(current.padding + np.arange(current.columns), current.columns - 1))
+        columns = current.batch.tensor(np.minimum(current.padding + np.arange(current.columns), current.columns - 1))
         return cached.gather(2, columns[:, None, :, None].expand_as(cached))
 
     def with_cache(module: Any, args: Any, options: dict[str, Any]) -> tuple[Any, Any]:
@@ -32,7 +32,7 @@ def adapt_block_maxima(attention: Any, current: CurrentPass) -> None:
             return tuple(by_position(each) for each in own.update(*given, **named))
 
         cache = SimpleNamespace(update=update, update_compressed_states=own.update_compressed_states)
-        counts = current.tensor(np.arange(current.columns + 1) - current.padding)
+        counts = current.batch.tensor(np.arange(current.columns + 1) - current.padding)
         return args, {**options, "cache": cache, "attention_mask": counts}
 
     attention.register_forward_pre_hook(with_cache, with_kwargs=True)
