@@ -12,6 +12,8 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from functools import partial
 
+# Relays need it from the third site on. Imported only then, it would stall the loop for as long as a ping may take.
+import networkx  # noqa: F401
 import trio
 
 from mesh.app.bootstrap import Bootstrap, open_foundation

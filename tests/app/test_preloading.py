@@ -1,4 +1,7 @@
-"""A peer holds preloaded processes only around the mesh's jobs."""
+"""A peer holds preloaded processes only around the mesh's jobs, and imports at its start what its loop needs."""
+
+import subprocess
+import sys
 
 import pytest
 import trio
@@ -30,3 +33,17 @@ async def test_a_job_brings_the_processes_and_a_long_rest_ends_them(autojump_clo
     with trio.move_on_after(3.1 * KEEP_S):
         await preload_for_jobs(has_jobs, preload, lambda: note("release"))
     assert calls == expected
+
+
+def test_a_daemon_chooses_relays_without_an_import_that_would_stall_its_loop():
+    code = """
+import sys
+import mesh.app.daemon
+from tests.support.topology.meshes import mesh, site
+from topology.network.relays import relays
+
+snapshot = mesh([site(name, relays=True) for name in "abc"], {"a-b": 10, "b-c": 10, "a-c": 100})
+before = set(sys.modules)
+print(relays(snapshot), *set(sys.modules) - before)
+"""
+    assert subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60) == "{('a', 'c'): 'b'}\n"
