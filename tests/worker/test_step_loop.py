@@ -26,6 +26,7 @@ from mesh.protocol.worker import (
     WorkerRequest,
 )
 from mesh.sampling import SamplingParams
+from mesh.worker.ring.epochs import IDLE_S
 from tests.support.transport.harness import PROCESSES
 from tests.support.worker.ring_fakes import EPOCH, Cast, argmax, expected
 from transport.collectives import shared_memory, vendor
@@ -310,6 +311,29 @@ def test_a_worker_listens_anew_only_after_a_channel_over_ucx_has_failed_to_open(
     ring.start(PROMPT, 10).check()
     assert ring.finish() == expected(PROMPT, 10)
     assert ring.prepare() == renewed
+
+
+def test_a_worker_whose_ring_broke_sleeps_although_a_delayed_frame_is_due(monkeypatch):
+    def wait(timeout_s):
+        waits.append(timeout_s)
+        loop.ended = len(waits) == 3
+
+    ring, waits, now_ns = Cast([1, 1]), [], 0
+    for seat in ring.seats:
+        monkeypatch.setattr(seat.loop.links, "_clock_ns", lambda: now_ns)
+    ends, loop = ring.neighbours(ring.prepare()), ring.last.loop
+    far = {name: tuple(replace(each, delay_s=0.01) for each in end) for name, end in ends.items()}
+    for seat, id in [(seat, seat.tell(Connect, EPOCH, far[seat.name], 5.0)) for seat in ring.seats]:
+        ring.told(seat, id).check()
+    ring.start(PROMPT, 5).check()
+    ring.until(lambda: loop.links.previous.channel.due_s)
+    ring.first.loop.links.previous.channel.abort()
+    ring.until(lambda: ring.last.of(FailureEvent))
+    now_ns += 10**9
+    monkeypatch.setattr(loop.links.previous.channel.fabric.inner, "wait", wait)
+    loop.run()
+    assert waits == [0, IDLE_S, IDLE_S]
+    ring.close()
 
 
 def test_a_dead_neighbour_is_accused_once_and_the_survivors_serve_the_next_epoch(cast):

@@ -425,7 +425,20 @@ class Channel:
         """Seconds until `poll` has something to do even if nothing arrives (a delayed message, a heartbeat,
         pacing), or None.
         """
+        return self.due_since(-1)
+
+    def due_since(self, since_ns: int) -> float | None:
+        """Say how long a loop may sleep that does not always poll this channel.
+
+        Args:
+            since_ns: When the loop last woke, by the channel's clock.
+
+        Returns:
+            `due_s`, but without a delayed message that was due by then, and that the loop has left unread.
+        """
         due_ns = self._line.due_ns if self._line is not None else None
+        if due_ns is not None and due_ns <= since_ns:
+            due_ns = None
         if self._heartbeats is not None and self._ended is None:
             beat_ns = self._heartbeats.due_ns
             due_ns = beat_ns if due_ns is None else min(due_ns, beat_ns)

@@ -132,6 +132,8 @@ class RingChannels:
         self._connecting: list[tuple[Neighbour, Channel]] = []
         #: Whether a channel over UCX has failed to open since that fabric was opened.
         self._ucx_may_be_blocked = False
+        #: When `wait` last returned. A frame that was due by then and is still unread belongs to a broken ring.
+        self._woke_ns = -1
         self._idle = threading.Event()
 
     # -- listening
@@ -328,13 +330,14 @@ class RingChannels:
             before, self._missing_bytes = self._missing_bytes, self.previous.channel.missing_bytes
             self.arrivals += before != self._missing_bytes
         for channel in (*self.channels, *(each.channel for each in self._background)):
-            due_s = channel.due_s
+            due_s = channel.due_since(self._woke_ns)
             if due_s is not None and due_s < timeout_s:
                 timeout_s = due_s
         if len(self._fabric_list) == 1:
             self._fabric_list[0].inner.wait(timeout_s)
         else:
             wait_any(self._fabric_list, timeout_s)
+        self._woke_ns = self._clock_ns()
 
     def wake(self) -> None:
         """Get the step thread out of `wait`. Any thread may call it."""
