@@ -42,7 +42,7 @@ from mesh.daemon.host.weights.holdings import HELD
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.host.workers import WorkerPool
 from mesh.daemon.jobs.appointments import Appointments
-from mesh.daemon.jobs.model import Inspector
+from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.protected import ProtectedJobs
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.network.measuring import LinkMeasurer
@@ -285,7 +285,7 @@ class ControlPlane:
         self.protected = ProtectedJobs(
             site,
             published=lambda: read_failures(gossip) | self.peer.elsewhere(),
-            running=self.peer.all_jobs,
+            owns=self.registry.__contains__,
             withdrawn=self.peer.withdrawn,
             is_serving=partial(is_serving, gossip, self.view),
         )
@@ -348,7 +348,7 @@ class ControlPlane:
             s.store,
             self.registry,
             self.view,
-            inspect=s.inspect,
+            inspect=self._inspect_stored,
             adopt=s.adopt,
             resolve=self._resolve,
             claimed=self.peer.claimed,
@@ -499,6 +499,11 @@ class ControlPlane:
 
     async def _resolve(self, model: str) -> str:
         return model if self.directory is None else await self.directory.resolve(model, User("", administrator=True))
+
+    async def _inspect_stored(self, model: str) -> ModelInfo:
+        if self.directory is not None:  # a stored job comes back before the first scan of `model_stores`
+            await self.directory.scan()
+        return await self._around.inspect(model)
 
     async def _displace(self, request: peer_pb2.DisplaceRequest) -> None:
         await self.registry.evict(request)

@@ -186,6 +186,7 @@ async def remember_members(
             if (labels := presence.labels()) != kept_labels:
                 await in_thread(partial(data.keep_site_labels, labels))
                 kept_labels = labels
+            protected.refresh()  # an owner that returns without any job publishes no news of jobs
             if (jobs := protected.known) != kept_jobs:
                 await in_thread(partial(data.keep_protected_jobs, jobs))
                 kept_jobs = jobs

@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from mesh.errors import JobFailed, JobNotFound, ModelError, PeerUnreachable
+from mesh.errors import JobFailed, JobNotFound, ModelError
 from mesh.names.catalog import catalog, family_of
 from mesh.names.forms import EXAMPLE, LATEST, last_part, words
 from mesh.protocol.options import nearest
@@ -21,11 +21,7 @@ class UnknownModel(ModelError):
 
 
 class ProtectedJobFailed(JobFailed):
-    """A name's protected job has failed, and any other job would lack its protection."""
-
-
-class OwnerDown(PeerUnreachable):
-    """A protected job's owner is down, and no other site goes on with the job."""
+    """A name's protected job has failed or its owner is down, and any other job would lack its protection."""
 
 
 def protected(name: str, job: str) -> str:
@@ -37,13 +33,20 @@ def protected(name: str, job: str) -> str:
 
 
 def failed_protected(name: str, job: str, error: object) -> ProtectedJobFailed:
-    """The error for a request whose protected `job` has failed, or if `error` is OwnerDown, is out of reach."""
-    kept = f"{name:.100} is kept from some sites or users by job {job}"
-    if isinstance(error, OwnerDown):
-        return ProtectedJobFailed(f"{kept}, and {error}: start that site, or replace the job with `mesh submit`")
+    """The error for a request whose protected `job` has failed, or has the error of `owner_down`."""
+    if isinstance(error, ProtectedJobFailed):
+        return ProtectedJobFailed(f"{name:.100}: {error}")
     return ProtectedJobFailed(
-        f"{kept}: at its owner, submit it again with its constraints, or end it with `mesh stop {job}`; "
-        f"it has failed: {error}"
+        f"{name:.100} is kept from some sites or users by job {job}: at its owner, submit it again with its "
+        f"constraints, or end it with `mesh stop {job}`; it has failed: {error}"
+    )
+
+
+def owner_down(job: str, owner: str) -> ProtectedJobFailed:
+    """The error of a protected job that no site goes on with while its `owner` is down."""
+    return ProtectedJobFailed(
+        f"job {job} is protected, and its owner {owner} is down: start that site, or give the protection up "
+        f"with `mesh stop {job}`"
     )
 
 

@@ -49,7 +49,7 @@ Rules from a name to its jobs (`ModelIndex.route`):
    elsewhere is ready (`choose`).
 9. A name without a job loads a model only if that model is startable, so a typo downloads nothing. No name loads the
    content of a protected job that the user may use: that job answers, and if it has failed, the request is refused.
-   So is a request of its submitter, or of an account that it names, while its owner is down.
+   So is a request of its submitter, or of a site's account that it names, while its owner is down.
 
 Rules for both:
 

@@ -2,7 +2,6 @@
 
 import json
 import re
-import secrets
 import shutil
 from contextlib import suppress
 from pathlib import Path
@@ -15,12 +14,16 @@ from mesh.cli import main
 from simulations.processes import SiteSpec
 from tests.support.e2e.fleets import NO_PROBES
 from tests.support.e2e.friends import WAIT_S, Friends, until
+from tests.support.e2e.small import steady
 
 pytestmark = pytest.mark.long
 
 SLOW = "cpu,threads=1,memory=1GiB,flops=1e9,bandwidth=1e9"
 FAST = "cpu,threads=1,memory=1GiB,flops=100e9,bandwidth=100e9"
 TOKENS = 200
+SECRET = "3f9a1c7e5b2d8046"
+#: By prompt, a seed with which no token depends on rounding.
+SEEDS = {SECRET: 25, "the sea": 10}
 
 
 @pytest.fixture(name="models")
@@ -138,6 +141,7 @@ def test_no_site_loads_the_model_of_a_protected_job_whose_owner_is_down(fleet, m
     at_kim = ["-c", "sites=kim", "--for", "local@lee", "--peer", fleet.address("kim")]
     assert main(["submit", "notes", *at_kim]) == 0
     until(lambda: [job.state for job in live_jobs(fleet, "lee")] == ["ready"])
+    job = live_jobs(fleet)[0].id
     assert not refusal() and not fleet.workers("hub")
     fleet.kill("kim")
     until(lambda: not live_jobs(fleet, "lee"))
@@ -148,33 +152,60 @@ def test_no_site_loads_the_model_of_a_protected_job_whose_owner_is_down(fleet, m
     assert main(["run", "notes", "hi", "--peer", fleet.address("lee")]) != 0
     assert "its owner kim is down" in capsys.readouterr().err and not fleet.workers("hub")
     assert post(fleet, "hub", model="notes", prompt="hi").status_code == 200
-    assert "its owner kim is down" in refusal()
-    assert main(["submit", "notes", "--peer", fleet.address("lee")]) == 0
-    assert not refusal()
+    assert main(["submit", "notes", "-c", "sites=kim", "--peer", fleet.address("lee")]) != 0
+    assert f"mesh stop {job}" in refusal()
+    assert main(["stop", job, "--peer", fleet.address("lee")]) != 0
+    assert "cannot be stopped while its owner kim is down" in capsys.readouterr().err and not refusal()
+    fleet.start("kim")
+    until(lambda: [each.state for each in live_jobs(fleet) if each.id == job] == ["ready"])
+    assert "no model at" not in fleet.log("kim")
 
 
-def test_a_successor_that_computes_nothing_gets_no_text_and_answers_go_on_after_the_owner_is_lost(fleet):
+def test_a_site_that_missed_the_end_of_a_protected_job_learns_of_it_when_the_owner_is_up(fleet):
+    def listed():
+        return [job.state for job in asked(fleet, "lee", mesh.Mesh.jobs)]
+
+    assert main(["submit", "notes", "-c", "sites=kim", "--for", "local@lee", "--peer", fleet.address("kim")]) == 0
+    until(lambda: listed() == ["ready"])
+    fleet.leave("lee")
+    assert main(["stop", "notes", "--peer", fleet.address("kim")]) == 0
+    fleet.leave("kim")
+    fleet.start("lee")
+    until(lambda: listed() == ["failed"])
+    fleet.start("kim")
+    until(lambda: not (fleet.data_dir("lee") / "protected_jobs.json").exists())
+    assert listed() == []
+
+
+def test_a_successor_that_computes_nothing_gets_no_text_and_answers_go_on_after_the_owner_is_lost(fleet, models):
+    def sampling(prompt):
+        return {"temperature": 1.0, "top_k": 3, "seed": SEEDS[prompt]}
+
+    def options(prompt):
+        return {"max_tokens": TOKENS, "ignore_eos": True, **sampling(prompt)}
+
     def events(prompt):
-        body = {"model": job.id, "prompt": prompt, "stream": True, **options}
+        body = {"model": job.id, "prompt": prompt, "stream": True, **options(prompt)}
         url = f"http://{fleet.http_address('hub')}/v1/completions"
         with httpx.stream("POST", url, json=body, timeout=WAIT_S, trust_env=False) as response:
             for line in response.iter_lines():
                 if line.startswith("data: {") and (text := json.loads(line[6:])["choices"][0]["text"]):
                     yield text
 
-    options = {"max_tokens": TOKENS, "temperature": 1.0, "seed": 7, "ignore_eos": True}
-    secret = secrets.token_hex(8)
     with mesh.connect(fleet.address("kim")) as peer:
         job = peer.submit("notes", "auto", {"draft": "off", "backend": "ggml"}).wait(WAIT_S)
         assert job.last.plan.sites == ("hub",)
         until(lambda: len(job.refresh().successors) == 2)
-        tokens, text = job.generate(secret, **options).token_ids, "".join(events("the sea"))
-        assert has_in_memory(fleet, "kim", secret) and not has_in_memory(fleet, "lee", secret)
-        with job.stream(secret, **options) as stream:
+        for prompt in SEEDS:
+            said = job.generate(prompt, **options(prompt)).token_ids
+            assert steady(models / "notes.gguf", job.tokenize(prompt), said, **sampling(prompt)), "take another seed"
+        tokens, text = job.generate(SECRET, **options(SECRET)).token_ids, "".join(events("the sea"))
+        assert has_in_memory(fleet, "kim", SECRET) and not has_in_memory(fleet, "lee", SECRET)
+        with job.stream(SECRET, **options(SECRET)) as stream:
             over_http = events("the sea")
             begun = next(over_http)
             next(stream)
             fleet.kill("kim")
             assert (stream.result().token_ids, begun + "".join(over_http)) == (tokens, text)
-        assert job.generate(secret, **options).token_ids == tokens
-        assert job.refresh().owner == "lee" or not has_in_memory(fleet, "lee", secret)
+        assert job.generate(SECRET, **options(SECRET)).token_ids == tokens
+        assert job.refresh().owner == "lee" or not has_in_memory(fleet, "lee", SECRET)

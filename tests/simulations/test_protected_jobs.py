@@ -2,6 +2,7 @@
 
 import pytest
 
+from mesh.errors import JobNotFound
 from mesh.protocol.job_states import RELOAD
 from mesh.wire.v1.mesh_pb2 import JobRef
 from tests.support.simulations.sites import running
@@ -114,7 +115,7 @@ def with_lost_owner(mesh, how="kill"):
 def test_no_request_of_its_users_loads_the_model_of_a_protected_job_while_its_owner_is_down(how):
     with running(gib=12.0) as mesh:
         job = with_lost_owner(mesh, how)
-        assert f"job {job.id}, and its owner a is down" in refusal(mesh, "b") and not refusal(mesh, "c")
+        assert f"job {job.id} is protected, and its owner a is down" in refusal(mesh, "b") and not refusal(mesh, "c")
         mesh.stop("b")
         mesh.start("b", 5)
         assert "its owner a is down" in refusal(mesh, "b")
@@ -123,19 +124,32 @@ def test_no_request_of_its_users_loads_the_model_of_a_protected_job_while_its_ow
 
 
 @pytest.mark.parametrize("constraints", [{}, AT_B])
-def test_a_submission_replaces_a_protected_job_whose_owner_is_down(constraints):
+def test_another_job_of_the_model_answers_meanwhile_and_leaves_the_protection_as_it_was(constraints):
     with running(gib=12.0) as mesh:
         with_lost_owner(mesh)
         mesh.ask("b", lambda client: client.submit("toy", "auto", constraints))
-        mesh.cancel("b", mesh.served())
-        assert not refusal(mesh, "b")
+        other = mesh.served()
+        assert [job.id for job in mesh.ask("b", lambda client: client.lookup("toy")).serving] == [other.id]
+        mesh.cancel("b", other)
+        assert "its owner a is down" in refusal(mesh, "b")
 
 
-def test_another_user_s_submission_does_not_replace_it():
+def test_a_user_gives_the_protection_up_by_stopping_the_job_until_its_owner_returns():
     with running(gib=12.0) as mesh:
-        with_lost_owner(mesh)
-        mesh.ask("c", lambda client: client.submit("toy", "auto"))
-        mesh.cancel("c", mesh.served())
+        job = with_lost_owner(mesh)
+        listed = {site: mesh.ask(site, lambda client: client.jobs()) for site in "bc"}
+        assert [(each.id, each.state) for each in listed["b"]] == [(job.id, "failed")] and not listed["c"]
+        with pytest.raises(JobNotFound, match="cannot be stopped while its owner a is down"):
+            mesh.ask("b", lambda client: client._ask("Cancel", JobRef(job=job.id), "cancel"))
+        assert not refusal(mesh, "b")
+        mesh.wait(6)
+        mesh.stop("b")
+        mesh.start("b", 5)
+        assert not refusal(mesh, "b")
+        mesh.start("a")
+        assert mesh.served().id == job.id
+        mesh.stop("a")
+        mesh.wait(30)
         assert "its owner a is down" in refusal(mesh, "b")
 
 

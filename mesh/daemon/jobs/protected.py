@@ -2,18 +2,18 @@
 
 A job whose text only one site may see has no successor, and gossip forgets the job with that site. Its user's next
 request would then load the model at any site. The memory holds only for the users that the job names, so that a closed
-laptop does not take a model from all members.
+laptop does not take a model from all members. Only such a user's `mesh stop` ends it: another job of the model says
+nothing of what the user wants once that job has ended.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container
 from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from mesh.daemon.jobs.memory import LOWEST
 from mesh.daemon.jobs.published import Elsewhere, PublishedJob
 
 #: How many jobs are remembered: the latest.
@@ -27,19 +27,26 @@ class ProtectedJob(Struct, frozen=True):
     model: str
     names: tuple[str, ...]
     fingerprint: str
-    #: Its submitter and the accounts that it is granted to.
+    submitter: str
+    #: Its submitter and the accounts that it is granted to, without those who have given its protection up here.
     users: frozenset[str]
+
+    @classmethod
+    def of(cls, owner: str, entry: PublishedJob) -> ProtectedJob:
+        """Take what is kept from an owner's entry."""
+        users = frozenset((entry.user, *(entry.granted or ())))
+        return cls(owner, entry.model, entry.names, entry.fingerprint, entry.user, users)
 
 
 class ProtectedJobs:
-    """The protected jobs that other sites have published, and that nobody has stopped or replaced."""
+    """The protected jobs that other sites have published, and that nobody has stopped."""
 
     def __init__(
         self,
         site: str,
         *,
         published: Elsewhere,
-        running: Callable[[], Iterable[tuple[str, PublishedJob]]],
+        owns: Callable[[str], bool],
         withdrawn: Callable[[], Container[str]],
         is_serving: Callable[[str], bool],
     ) -> None:
@@ -48,7 +55,7 @@ class ProtectedJobs:
         Args:
             site: This peer's site.
             published: Returns the jobs that gossip has now, also failed ones.
-            running: Returns the id and the entry of every live job, also of this peer's.
+            owns: Whether a job is this peer's.
             withdrawn: Returns the ids of the jobs that their owners publish as stopped.
             is_serving: Whether a site is up and not about to leave, so that a job which it omits has ended.
         """
@@ -56,23 +63,23 @@ class ProtectedJobs:
         self.known: dict[str, ProtectedJob] = {}
         self._site = site
         self._published = published
-        self._running = running
+        self._owns = owns
         self._withdrawn = withdrawn
         self._is_serving = is_serving
         self._absent: dict[str, ProtectedJob] = {}
 
     def refresh(self) -> None:
-        """Learn the jobs that gossip has now, and forget those that were stopped or replaced."""
+        """Learn the jobs that gossip has now, and forget those that were stopped or that this peer has taken over."""
         published = self._published()
         missing = {job: each for job, each in self.known.items() if job not in published}
-        withdrawn, running = (self._withdrawn(), [entry for _, entry in self._running()]) if missing else ((), [])
+        withdrawn = self._withdrawn() if missing else ()
         self._absent = {
-            job: replace(each, users=users)
+            job: each
             for job, each in missing.items()
-            if not (job in withdrawn or self._is_serving(each.owner)) and (users := _users_left(each, running))
+            if not (job in withdrawn or self._owns(job) or self._is_serving(each.owner))
         }
         present = {
-            job: ProtectedJob(owner, entry.model, entry.names, entry.fingerprint, _users(entry))
+            job: ProtectedJob.of(owner, entry)
             for job, (owner, entry) in published.items()
             if entry.protected and owner != self._site
         }
@@ -84,18 +91,12 @@ class ProtectedJobs:
             self.refresh()
         return {job: each for job, each in self._absent.items() if user in each.users}
 
-
-def _users(entry: PublishedJob) -> frozenset[str]:
-    return frozenset((entry.user, *(entry.granted or ())))
-
-
-def _users_left(job: ProtectedJob, running: Iterable[PublishedJob]) -> frozenset[str]:
-    """The users of a job who have not submitted its model again, and whom no other protected job of it names."""
-    users = job.users
-    for other in running:
-        if other.model == job.model or (job.fingerprint and other.fingerprint == job.fingerprint):
-            if other.protected:
-                users -= _users(other)
-            elif other.priority != LOWEST:
-                users -= {other.user}
-    return users
+    def give_up(self, job: str, user: str) -> None:
+        """End the protection of an `absent` job for one user, until gossip has the job again."""
+        known = dict(self.known)
+        if users := known[job].users - {user}:
+            known[job] = replace(known[job], users=users)
+        else:
+            del known[job]
+        self.known = known
+        self.refresh()

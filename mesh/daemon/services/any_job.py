@@ -24,7 +24,7 @@ import trio
 
 from mesh.daemon.jobs.ids import id_is_of, mark
 from mesh.daemon.jobs.memory import LOWEST
-from mesh.daemon.jobs.protected import ProtectedJobs
+from mesh.daemon.jobs.protected import ProtectedJob, ProtectedJobs
 from mesh.daemon.jobs.published import Elsewhere, PublishedJob
 from mesh.daemon.jobs.rights import MAX_PUBLISHED, Rights, User
 from mesh.daemon.network.view import MeshView
@@ -37,11 +37,11 @@ from mesh.daemon.owner.succession.claims import claim_of
 from mesh.daemon.owner.verification import verify
 from mesh.daemon.services.search import LOST, KnownOwner, NotForwarded, OwnerSearch
 from mesh.daemon.trust.guard import Caller, user_of
-from mesh.errors import JobFailed, MeshError, PeerBusy, PeerUnreachable
+from mesh.errors import JobFailed, JobNotFound, MeshError, PeerBusy, PeerUnreachable
 from mesh.models.gguf_names import without_gguf
 from mesh.names.entries import JobLocation
 from mesh.names.fingerprint import Fingerprint
-from mesh.names.refusals import OwnerDown
+from mesh.names.refusals import owner_down
 from mesh.names.rules import is_in_catalog
 from mesh.protocol.job_states import RELOAD, JobState
 from mesh.rpc.channel import CANCEL_S, PLAN_S, PUBLISH_S, VERIFY_S, Connection
@@ -180,10 +180,37 @@ class AnyJob:
             if entry.protected and site != self._view.site:
                 location = self._with_origin(self._published_location(job_id, entry, user, is_account=is_account))
                 yield location._replace(state=JobState.FAILED, error=JobFailed(f"at {site}, {entry.error}"))
-        for job_id, job in self._protected.absent(user.name).items() if self._protected else ():
+        for job_id, job in self._absent(user).items():
             entry = PublishedJob(job.model, job.fingerprint, names=job.names, user=user.name, protected=True)
             location = self._with_origin(self._published_location(job_id, entry, user, is_account=is_account))
-            yield location._replace(state=JobState.FAILED, error=OwnerDown(f"its owner {job.owner} is down"))
+            yield location._replace(state=JobState.FAILED, error=owner_down(job_id, job.owner))
+
+    def _absent(self, user: User) -> dict[str, ProtectedJob]:
+        return {} if self._protected is None else self._protected.absent(user.name)
+
+    def absent_statuses(self, user: User) -> Iterator[mesh_pb2.JobStatus]:
+        """Yield the status of each protected job of the user whose owner is down. Such a job counts as failed."""
+        for job_id, job in self._absent(user).items():
+            error = owner_down(job_id, job.owner)
+            yield mesh_pb2.JobStatus(
+                job=job_id,
+                owner=job.owner,
+                model=job.model,
+                names=job.names[:MAX_NAMES],
+                submitter=job.submitter,
+                state=JobState.FAILED,
+                error=str(error),
+                error_code=error.code,
+            )
+
+    def give_up_if_absent(self, job: str, user: User) -> None:
+        """For a job of `absent_statuses`, end its protection of the user here, and raise JobNotFound: it lives on."""
+        if self._protected is not None and (absent := self._absent(user).get(job)):
+            self._protected.give_up(job, user.name)
+            raise JobNotFound(
+                f"job {job} cannot be stopped while its owner {absent.owner} is down, and comes back with that site; "
+                "until then, your requests may load its model without its protection"
+            )
 
     def _with_origin(self, job: JobLocation) -> JobLocation:
         """Add what decides which names a job may take at this site."""

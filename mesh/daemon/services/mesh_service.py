@@ -335,6 +335,7 @@ class MeshServicer:
             with suppress(MeshError):  # the client may still mean a training, or a job that has ended
                 name_route = await self._name_route(request.name, caller)
         jobs = [self._jobs.shown_to(caller, status) for status in self.statuses()]
+        jobs += self._jobs.absent_statuses(user_of(caller, self._view.site))
         return mesh_pb2.JobsReply(jobs=jobs, peers=self._view.others(), route=name_route)
 
     async def _name_route(self, name: str, caller: Caller) -> mesh_pb2.NameRoute:
@@ -370,14 +371,16 @@ class MeshServicer:
         """End a job at its owner, wait for that, and return the job's status.
 
         With `request.unless_shared`, only the caller's own submission is withdrawn: see `Registry.take_back`. For
-        `request.unload` see `Registry.unload`.
+        `request.unload` see `Registry.unload`. For a protected job whose owner is down see `AnyJob.give_up_if_absent`.
         """
+        user = user_of(caller, self._view.site)
+        if not (request.unless_shared or request.unload):
+            self._jobs.give_up_if_absent(request.job, user)
 
         async def call(owner: Connection | None) -> mesh_pb2.JobStatus:
             if owner is not None:
                 ended: mesh_pb2.JobStatus = await unary(owner, owner.stub.Cancel, request, "cancel", CANCEL_S)
                 return ended
-            user = user_of(caller, self._view.site)
             if request.unless_shared:
                 coordinator = self._registry.take_back(
                     user, request.job, keep_alive_s=request.keep_alive_s, request=request.request
