@@ -502,7 +502,7 @@ class ControlPlane:
 
     async def _inspect_stored(self, model: str) -> ModelInfo:
         if self.directory is not None:  # a stored job comes back before the first scan of `model_stores`
-            await self.directory.scan()
+            await self.directory.first_scan.wait()
         return await self._around.inspect(model)
 
     async def _displace(self, request: peer_pb2.DisplaceRequest) -> None:

@@ -5,8 +5,8 @@ weights, length of heads and count of rows up to 8. So all tests use one tiny mo
 
     python -m tests.support.vulkan
 
-compiles the kernels of the trial that precedes a peer's first load. They take 45 s of a core, and three times as long
-beside other tests, which is more than a test waits for a job.
+compiles the kernels of the trial that precedes a peer's first load. They take 45 s of a core, and beside other tests
+longer than a test waits for a job.
 """
 
 import functools

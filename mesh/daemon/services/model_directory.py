@@ -98,6 +98,8 @@ class ModelDirectory:
         self._endpoint = os.environ.get("HF_ENDPOINT", "")
         #: The paths of the checkpoints in `models` by the last scan, by name.
         self._folders: dict[str, str] = {}
+        #: Set once `run` has scanned the disk, so that the names of `model_stores` are known.
+        self.first_scan = trio.Event()
         self.modelfiles = Modelfiles(
             registry,
             weights,
@@ -111,6 +113,7 @@ class ModelDirectory:
     async def run(self) -> None:
         """Publish the models on this site's disk now and every `SCAN_S`, until cancelled."""
         await self.scan()
+        self.first_scan.set()
         self._weights.local.warn_of_unmatched()
         while True:
             with suppress(MeshError):  # the scan has logged what cannot be read
