@@ -177,7 +177,7 @@ class ControlPlane:
             self.load,
             s.pool,
             supervisor=WorkerSupervisor(s.pool, self.load, {TRAINING: training}, s.cleared),
-            loader=Loader(s.pool, s.inspect, files, learn_drafts=config.learn_drafts, prefix_folder=prefix_folder),
+            loader=Loader(s.pool, s.inspect, files, prefix_folder=prefix_folder),
             links=links,
             takeovers=Takeovers(site, self.load.jobs, s.appointments.appoints, self._responds),
             displace=self._displace,

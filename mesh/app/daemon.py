@@ -20,7 +20,6 @@ from mesh.app.bootstrap import Bootstrap, open_foundation
 from mesh.app.calibration import calibrate_when_idle
 from mesh.app.control_plane import ControlPlane, Surroundings
 from mesh.app.datadir import DataDir
-from mesh.app.distillation import DraftDistiller
 from mesh.app.free_memory import follow_free_memory
 from mesh.app.http import open_http
 from mesh.app.lan import start_lan_services
@@ -277,7 +276,7 @@ def _identity_service(base: Bootstrap, control: ControlPlane, guard: Guard, audi
 
 
 def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, documents: Documents) -> None:
-    """Start the background tasks: link measurement, calibration, relays, distillation and messages to the operator."""
+    """Start the background tasks: link measurement, calibration, relays and messages to the operator."""
     nursery = base.nursery
     nursery.start_soon(control.measuring.run)
     nursery.start_soon(control.relaying.run)
@@ -285,11 +284,9 @@ def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, docu
     nursery.start_soon(documents.keep_journal)
     calibrating = trio.Lock()
 
-    def is_taken() -> bool:
-        return control.load.busy or control.service.is_paused
-
     def is_disturbed() -> bool:
-        return is_taken() or control.load.activity.would_spoil_calibration(trio.current_time())
+        is_taken = control.load.busy or control.service.is_paused
+        return is_taken or control.load.activity.would_spoil_calibration(trio.current_time())
 
     async def measure() -> list[LocalDevice]:
         async with calibrating:
@@ -314,11 +311,7 @@ def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, docu
     if base.nodes is None:
         nursery.start_soon(follow_free_memory, control.load, calibrating)
         nursery.start_soon(calibrate_backends)
-    if config.learn_drafts:
-        logger.info("learn_drafts is experimental: no gain in speed has been measured for it")
-        lessons = DraftDistiller(base.pool, control.load.learning, is_taken, config.data_dir)
-        nursery.start_soon(lessons.run)
-    if base.nodes is not None:
+    else:
         nursery.start_soon(_keep_nodes, config, base.nodes, base, control)
     if config.preload is not True:
         nursery.start_soon(preload_for_jobs, control.peer.knows_jobs, partial(preload, config, base.forks), release)

@@ -16,7 +16,7 @@ KNOWN = tuple(
         *("http_certificate", "http_key", "keep_alive", "move_s", "location", "serve", "restart_wait_s"),
         *("emulate", "transport", "probes", "preload", "relay_mbps", "seal", "models", "withhold", "weights_cache"),
         *("prefix_cache", "prefix_cache_days", "spare_weights"),
-        *("trust_weights", "trust_texts", "aliases", "tasks", "task_data", "training", "learn_drafts"),
+        *("trust_weights", "trust_texts", "aliases", "tasks", "task_data", "training"),
         *("resources", "resource_files"),
         *("engine", "nodes", "engine_options", "mdns", "port_mapping", "trusted_fabric", "ucx_dir"),
         *("weights_rate", "reserve", "llama_library", "enforce_eager", "gpu_groups", "logs"),

@@ -250,8 +250,6 @@ class PeerConfig(BaseSettings):
     #: Whose programs may train here. "trusted" are those of administrators, as the peer that owns the job says, and
     #: "on" also those of users with the role `execute`. They can do what this peer's account can.
     training: Literal["off", "trusted", "on"] = "off"
-    #: Experimental: whether this site's draft models are distilled from completions (`mesh.app.distillation`).
-    learn_drafts: bool = False
     #: Whether this site downloads a draft model from the hub for a job that names none.
     download_drafts: bool = True
     #: The launcher of workers: this machine, or `nodes` nodes requested from a cluster's scheduler with
@@ -505,6 +503,8 @@ def read_file(path: Path, origin: str) -> dict[str, Any]:
         raise ConfigError(f"version in {path}: write {FILE_FORMAT}, the format of the file, or leave it out")
     if version > FILE_FORMAT:
         raise ConfigError(f"{path} {newer_format(version, FILE_FORMAT)}")
+    if document.pop("learn_drafts", False):  # files of releases up to 0.6 may have it
+        _warn_of_learning(path)
     for key in document:
         if key not in KEYS:
             raise ConfigError(f"{key} in {path}: no such key{_nearest(key)}")
@@ -523,6 +523,11 @@ def read_file(path: Path, origin: str) -> dict[str, Any]:
 @cache  # one command loads its configuration several times
 def _warn_of_alias(name: str, path: Path) -> None:
     logger.warning("%s in %s: below [aliases] it is an alias; for the setting, move it above that line", name, path)
+
+
+@cache
+def _warn_of_learning(path: Path) -> None:
+    logger.warning("learn_drafts in %s is ignored, because draft models no longer learn: delete that line", path)
 
 
 @cache

@@ -73,8 +73,6 @@ class DraftSettings:
 
     #: Whether speculative decoding is enabled.
     drafts: bool = True
-    #: Whether the draft model may be trained on completions. The site's operator decides that.
-    learns: bool = False
     #: Whether the ring drafts with the model's own head. Its last stage then runs that.
     head: bool = False
     #: For the last stage, if that head is in a file of its own: its `model` and its `content`.
@@ -106,7 +104,7 @@ _GROUP_OF: Final = {each.name: group for group, kind in _GROUPS.items() for each
 _ALWAYS_SENT: Final = (
     "job", "epoch", "model", "dtype", "device", "threads", "memory_bytes", "context", "stage", "stages", "start", "end",
     "rank", "size", "kv_heads", "columns", "vocabulary", "requests", "wire_dtype", "code", "code_in", "heads",
-    "onward_bytes_per_s", "onward_s", "content", "backend", "format", "draft", "drafts", "learns", "tells_held",
+    "onward_bytes_per_s", "onward_s", "content", "backend", "format", "draft", "drafts", "tells_held",
     "protocol", "spare_bytes", "all_on_gpus",
 )  # fmt: skip
 

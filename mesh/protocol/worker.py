@@ -186,19 +186,6 @@ class StopGeneration:
 
 
 @dataclass(frozen=True, slots=True)
-class GiveAnswers:
-    """Command: return recorded completions for distilling the draft model, once there are enough.
-
-    Reply: {"draft": the draft model's path, "answers": [[tokens, index at which the completion starts]]}. See
-    `mesh.worker.speculative.completions`.
-    """
-
-    name: ClassVar[str] = "give_answers"
-    id: int
-    epoch: Epoch
-
-
-@dataclass(frozen=True, slots=True)
 class GiveSample:
     """Command: return the first `rows` rows that this stage computed for the request of `mesh verify`.
 
@@ -243,16 +230,6 @@ class TimeDevice:
     format: str
     free_bytes: int
     seconds: float
-
-
-@dataclass(frozen=True, slots=True)
-class LoadDraft:
-    """Command: replace the draft model with the one at `path`, which has the same shape."""
-
-    name: ClassVar[str] = "load_draft"
-    id: int
-    epoch: Epoch
-    path: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -307,11 +284,9 @@ Command = (
     | Connect
     | StartGeneration
     | StopGeneration
-    | GiveAnswers
     | GiveSample
     | Recompute
     | TimeDevice
-    | LoadDraft
     | Adopt
     | Abort
     | Shutdown

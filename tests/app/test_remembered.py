@@ -213,3 +213,14 @@ def test_a_network_that_is_not_up_yet_is_no_wrong_configuration(monkeypatch):
     with pytest.raises(MachineNotReady) as raised:
         places.reachable("0.0.0.0")
     assert raised.value.exit_code == os.EX_TEMPFAIL
+
+
+def test_a_site_that_had_learn_drafts_starts_and_leaves_its_folder_alone(enrol, up, tmp_path, caplog):
+    folder = enrol("home")
+    remember(folder, {**OPTIONS, "learn_drafts": True}, {})
+    (left := folder / "drafts" / "tmp" / "lesson").parent.mkdir(parents=True)
+    left.write_text("a user's text")
+    (tmp_path / "peer.toml").write_text('learn_drafts = true\nprefix_cache = "off"')
+    given = up("--config", "peer.toml", MESH_LEARN_DRAFTS="true")
+    assert given == up() and given.data_dir == folder and "prefix_cache" in given.model_fields_set and left.exists()
+    assert "peer.toml is ignored, because draft models no longer learn" in caplog.text

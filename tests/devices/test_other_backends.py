@@ -108,7 +108,7 @@ def test_a_build_that_loads_no_adapters_is_known_without_loading_it(monkeypatch)
 def test_its_site_refuses_a_part_of_a_model_as_a_fault_of_the_device():
     local = LocalDevice(device("npu", 200, 1e11, whole_models=True), "cpu", 1, ggml_device="NPU0")
     part = replace(layers_of("m", 0, 8, stage=0, stages=2), backend="ggml")
-    assert placed(replace(part, stages=1), local, learns=False).whole_models
+    assert placed(replace(part, stages=1), local).whole_models
     with pytest.raises(WorkerError, match="whole models only") as refusal:
-        placed(part, local, learns=False)
+        placed(part, local)
     assert is_device_fault(refusal.value)

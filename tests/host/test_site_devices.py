@@ -130,22 +130,17 @@ def test_a_tpu_chip_takes_one_worker():
 
 def test_the_host_names_the_device_for_the_backend_of_the_stage_and_of_its_draft_model():
     card = replace(local("cuda0", 24), ggml_device="CUDA1")
-    own = placed(replace(STAGE, backend="", draft=STAGE), card, learns=True)
-    assert (own.device, own.ggml_device, own.draft.ggml_device, own.draft.drafting.learns) == (
-        "cuda:0",
-        "",
-        "CUDA1",
-        False,
-    )
-    assert placed(replace(STAGE, backend="", draft=STAGE), local("cuda0", 24), learns=True).draft.device == "cpu"
+    own = placed(replace(STAGE, backend="", draft=STAGE), card)
+    assert (own.device, own.ggml_device, own.draft.ggml_device) == ("cuda:0", "", "CUDA1")
+    assert placed(replace(STAGE, backend="", draft=STAGE), local("cuda0", 24)).draft.device == "cpu"
     with pytest.raises(RequestError, match=r"only llama\.cpp computes on cuda0"):
-        placed(replace(STAGE, backend=""), replace(card, device=replace(card.device, flops={})), learns=False)
+        placed(replace(STAGE, backend=""), replace(card, device=replace(card.device, flops={})))
 
 
 def test_experts_in_host_memory_are_computed_by_all_threads_of_the_host():
     card, host = replace(local("cuda0", 24), threads=1), replace(local("cpu0", 64), threads=16)
     stages = (replace(STAGE, host_experts=layers) for layers in (0, 1))
-    assert [placed(each, card, learns=False, host=host).threads for each in stages] == [1, 16]
+    assert [placed(each, card, host=host).threads for each in stages] == [1, 16]
 
 
 async def test_memory_that_other_programs_take_for_long_or_give_back_is_published(autojump_clock):

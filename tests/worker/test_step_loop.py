@@ -14,8 +14,6 @@ from mesh.protocol.worker import (
     Abort,
     Connect,
     FailureEvent,
-    GiveAnswers,
-    LoadDraft,
     LoadProgressEvent,
     Neighbour,
     Prepare,
@@ -240,28 +238,17 @@ def test_a_draft_model_beside_the_first_stage_changes_no_token_and_stays_through
     ring.close()
 
 
-@pytest.mark.parametrize("learns", [True, False])
-def test_a_draft_model_that_has_learnt_takes_the_place_of_the_former_and_stays_through_a_recovery(learns, monkeypatch):
-    monkeypatch.setattr(
-        "mesh.worker.speculative.completions.CompletionBuffer.take", lambda self: list(self._completions)
-    )
+def test_a_draft_model_stays_loaded_through_a_recovery():
     ring = Cast([1, 1])
     first = ring.first
-    first.a = replace(first.a, draft=first.a.changed(model="small", stages=1, memory_bytes=0, learns=learns))
+    first.a = replace(first.a, draft=first.a.changed(model="small", stages=1, memory_bytes=0))
     ring.connect()
     ring.start(PROMPT, 50).check()
     assert ring.finish() == expected(PROMPT, 50)
     ring.settle()
-    told = ring.told(first, first.tell(GiveAnswers, EPOCH)).check()
-    text = [*PROMPT, *expected(PROMPT, 50)]
-    assert told == {"draft": "small", "answers": [[text, len(PROMPT)]] if learns else []}
-    ring.told(first, first.tell(LoadDraft, EPOCH, "learnt")).check()
-    ring.start(PROMPT, 60, request="next").check()
-    assert ring.finish("next") == expected(PROMPT, 60)
     ring.epoch = (EPOCH[0] + 1, EPOCH[1])
     ring.connect()
-    assert [a.model for a in first.loaded] == ["small", "fake", "learnt"]
-    assert ring.told(first, first.tell(GiveAnswers, ring.epoch)).check()["draft"] == "learnt"
+    assert [a.model for a in first.loaded] == ["small", "fake"]
     ring.close()
 
 

@@ -40,8 +40,7 @@ class ModelFiles(Protocol):
 class Loader:
     """Finds or fetches a shard's model files, and has a worker load them.
 
-    Without `weights`, a model is opened by the name in its assignment. `learn_drafts` allows draft models here to be
-    distilled from completions. For `prefix_folder` see `Assignment`.
+    Without `weights`, a model is opened by the name in its assignment. For `prefix_folder` see `Assignment`.
     """
 
     def __init__(
@@ -50,19 +49,16 @@ class Loader:
         inspector: Inspector,
         weights: ModelFiles | None,
         *,
-        learn_drafts: bool = False,
         prefix_folder: tuple[object, ...] = (),
     ) -> None:
         self._pool = pool
         self._inspector = inspector
         self._weights = weights
-        self._learn_drafts, self._prefix_folder = learn_drafts, prefix_folder
+        self._prefix_folder = prefix_folder
 
     def place(self, assignment: Assignment, local: LocalDevice, host: LocalDevice | None) -> Assignment:
         """Complete an owner's assignment with this site's device and settings. Raises as `placed`."""
-        return site_devices.placed(
-            assignment, local, learns=self._learn_drafts, host=host, prefix_folder=self._prefix_folder
-        )
+        return site_devices.placed(assignment, local, host=host, prefix_folder=self._prefix_folder)
 
     async def load(self, own: Assignment, request: peer_pb2.PrepareRequest, progress: ProgressListener) -> LoadedShard:
         """Have a worker load its shard and its draft model, if any. Raises the errors of `PeerCalls.prepare`."""

@@ -199,7 +199,7 @@ def _within(name: str, value: Any, bounds: FieldBounds) -> None:
 def read_assignment(packed: bytes, job: str, epoch: tuple[int, str]) -> Assignment:
     """Parse and validate the assignment in a `PrepareRequest`, using the request's own `job` and `epoch`.
 
-    The device, the threads, `learns` and `prefix_folder` are left for this peer to fill in. Raises RequestError.
+    The device, the threads and `prefix_folder` are left for this peer to fill in. Raises RequestError.
     """
     try:
         document = decode(packed, dict[str, Any])
@@ -216,7 +216,7 @@ def read_assignment(packed: bytes, job: str, epoch: tuple[int, str]) -> Assignme
 
 def _assignment(document: Mapping[str, Any], job: str, epoch: tuple[int, str]) -> Assignment:
     """Parse and validate one worker's shard assignment, ignoring the draft model's assignment nested in it."""
-    local = {"device": "", "ggml_device": "", "threads": 0, "learns": False, "prefix_folder": (), "whole_models": False}
+    local = {"device": "", "ggml_device": "", "threads": 0, "prefix_folder": (), "whole_models": False}
     local |= {"ggml_members": ()}
     found = convert(grouped({**document, "job": job, "epoch": epoch, "draft": None, **local}), Assignment)
     spans = (

@@ -185,7 +185,7 @@ class PeerService:
         self, request: peer_pb2.PrepareRequest, job: HostedJob, local: LocalDevice, progress: ProgressListener
     ) -> bytes:
         """Recompute another site's sample of a stage, in memory that no job holds."""
-        own = placed(read_assignment(request.assignment, job.name, job.epoch), local, learns=False)
+        own = placed(read_assignment(request.assignment, job.name, job.epoch), local)
         async with self._supervisor.reserved(job, request.device, own.memory_bytes):
             found = await self._loader.recompute(own, request, progress)
         await self._supervisor.end_worker(job, request.device)

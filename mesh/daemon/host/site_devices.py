@@ -28,14 +28,13 @@ def placed(
     assignment: Assignment,
     local: LocalDevice,
     *,
-    learns: bool,
     host: LocalDevice | None = None,
     prefix_folder: tuple[object, ...] = (),
 ) -> Assignment:
     """Fill in the host's fields of an assignment: the torch and ggml device names, and the thread count.
 
-    `learns` says whether the draft model may be distilled from completions. `host` is the CPU that computes a GPU's
-    offloaded experts. Raises RequestError if the assignment needs PyTorch on a device that only llama.cpp supports.
+    `host` is the CPU that computes a GPU's offloaded experts. Raises RequestError if the assignment needs PyTorch on a
+    device that only llama.cpp supports.
     """
     if assignment.backend != GGML and not local.device.flops:
         raise RequestError(f"only llama.cpp computes on {local.device.name}")
@@ -49,10 +48,8 @@ def placed(
         return replace(each, device=local.torch_device, threads=threads, ggml_device=ggml_device)
 
     draft = assignment.draft and here(assignment.draft)
-    if draft is not None and draft.backend == GGML:
-        draft = draft if draft.ggml_device else replace(draft, device="cpu")
-    elif draft is not None:
-        draft = draft.changed(learns=learns)
+    if draft is not None and draft.backend == GGML and not draft.ggml_device:
+        draft = replace(draft, device="cpu")
     return here(assignment).changed(draft=draft, prefix_folder=prefix_folder)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 import trio
 
 from mesh.daemon.host.activity import Activity, KeptTimes
-from mesh.daemon.host.hosted import HostedJob, HostedJobs
+from mesh.daemon.host.hosted import HostedJobs
 from mesh.daemon.host.site_devices import SiteDevices
 from mesh.daemon.host.spare_memory import SpareMemory
 from mesh.devices.local import LocalDevice
@@ -75,15 +75,6 @@ class SiteLoad:
     def stepping(self) -> bool:
         """Whether any local worker has computed a step in the last few seconds."""
         return self.activity.is_stepping(trio.current_time())
-
-    def learning(self) -> list[tuple[HostedJob, str]]:
-        """The (job, device) of each local worker that records completions to distil its draft model."""
-        return [
-            (job, device)
-            for job in self.jobs
-            for device, own in job.shards.items()
-            if own.draft is not None and own.draft.drafting.learns and device in job.reserved_bytes
-        ]
 
     async def idle(self) -> None:
         """Wait until this peer has no workers. The caller sets the timeout."""

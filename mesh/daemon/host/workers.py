@@ -41,9 +41,7 @@ from mesh.protocol.worker import (
     Connect,
     Epoch,
     FetchEvent,
-    GiveAnswers,
     GiveSample,
-    LoadDraft,
     Prepare,
     Recompute,
     StartGeneration,
@@ -243,12 +241,6 @@ class WorkerPool:
         """End a generation request early, at the worker that heads the pipeline. No error if it has ended already."""
         await self._command_to(job, device, lambda id: StopGeneration(id, epoch, request))
 
-    async def lesson(self, job: str, epoch: Epoch, device: str) -> dict[str, Any]:
-        """Collect a worker's recorded completions for distilling its draft model: see
-        `mesh.protocol.worker.GiveAnswers`.
-        """
-        return await self._command_to(job, device, lambda id: GiveAnswers(id, epoch))
-
     async def sample(self, job: str, epoch: Epoch, device: str, request: str, rows: int) -> bytes:
         """Collect what a worker has computed for `mesh verify`: see `mesh.protocol.worker.GiveSample`."""
         return bytes((await self._command_to(job, device, lambda id: GiveSample(id, epoch, request, rows)))["rows"])
@@ -268,12 +260,6 @@ class WorkerPool:
             return await worker.call(lambda id: replace(test, id=id), PREPARE_S)
         finally:
             await worker.end()
-
-    async def load_draft(self, job: str, epoch: Epoch, device: str, path: str) -> None:
-        """Replace a worker's draft model with the model at `path`."""
-        if (worker := self._find(job, device)) is not None:
-            worker.shard = None  # if this fails, the next epoch reloads the previous draft model
-        await self._command_to(job, device, lambda id: LoadDraft(id, epoch, path), deadline_s=PREPARE_S)
 
     async def adopt(self, job: str, epoch: Epoch, device: str, path: str, why: str = "") -> None:
         """Send a training worker the `path` of its fetched state, or the reason `why` the fetch failed, which

@@ -47,7 +47,6 @@ from mesh.worker.ring.scheduling.priorities import BulkClassifier
 from mesh.worker.ring.scheduling.scheduler import Scheduler
 from mesh.worker.ring.stage import ComputedStep, SequenceFault, StageRunner, rows_of
 from mesh.worker.ring.timing import FrameArrivals, StageTimes
-from mesh.worker.speculative.completions import CompletionBuffer
 from mesh.worker.speculative.model import DraftModel
 from topology.model import GGML, TAP_BYTES
 from transport import Channel, Message
@@ -101,7 +100,6 @@ class Ring:
         resumed: Sequence[ResumeRequest] = (),
         step_log: StepLog | None = None,
         drafts: Backend | None = None,
-        completions: CompletionBuffer | None = None,
         collective_s: float | None = None,
         clock: Callable[[], float] = time.monotonic,
         open_group: OpenGroup = open_group,
@@ -109,7 +107,7 @@ class Ring:
     ) -> None:
         """Set up this shard's part of the pipeline for an epoch.
 
-        `drafts` is the draft model that runs next to the first stage. `completions` records finished completions.
+        `drafts` is the draft model that runs next to the first stage.
         `caches` tracks what this shard still caches of the `resumed` requests.
         """
         self.broken = False
@@ -164,7 +162,6 @@ class Ring:
                 link_row_s=assignment.link.link_row_s
                 or _row_bytes(assignment, backend) / (assignment.link.onward_bytes_per_s or math.inf),
                 drafts=self._drafts,
-                completions=completions,
                 resumed=resumed,
                 texts=caches.texts,
                 seq_id_base=seq_id_base(epoch, resumed),
@@ -233,11 +230,6 @@ class Ring:
         seq_id = self._first().stop(request)
         if seq_id is not None:
             self._end(seq_id)
-
-    def swap_draft_model(self, load: Callable[[], Backend]) -> None:
-        """Replace the draft model, if there is one, with the model that `load` returns."""
-        if self._drafts is not None:
-            self._drafts.use(load)
 
     def rest(self) -> None:
         """Use idle time to warm up the sampler, on rank 0 of the last stage."""

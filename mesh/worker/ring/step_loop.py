@@ -15,7 +15,6 @@ import math
 import os
 import time
 from collections.abc import Callable
-from functools import partial
 
 from mesh.common.codec import decode
 from mesh.errors import WorkerError
@@ -29,10 +28,8 @@ from mesh.protocol.worker import (
     Connect,
     Emit,
     FailureEvent,
-    GiveAnswers,
     GiveSample,
     HoldsEvent,
-    LoadDraft,
     Prepare,
     ProtocolError,
     Recompute,
@@ -198,16 +195,12 @@ class StepLoop(EpochLoop):
                         self._ring.stop(command.request)
                     except TransportError as error:
                         self._fail(error)
-            case GiveAnswers():
-                return self._draft_holder.training_data()
             case GiveSample():
                 return {"rows": self._caches.sample.take(command.request, command.rows)}
             case Recompute():
                 return self._recompute(command)
             case TimeDevice():
                 return time_device(command, self._clock)
-            case LoadDraft():
-                self._open_ring().swap_draft_model(partial(self._draft_holder.exchange, command.path))
             case Abort(keeps_caches=False):
                 self._drop_caches()
         return {}
@@ -433,7 +426,6 @@ class StepLoop(EpochLoop):
             resumed=command.resumed,
             step_log=self.step_log,
             drafts=self._draft_holder.backend,
-            completions=self._draft_holder.completions,
             clock=self._clock,
             open_group=self._open_group,
             open_store=self._open_store,

@@ -186,14 +186,6 @@ class DraftModel:
         for seq_id in seq_ids if self.healthy else ():
             self._backend.drop(seq_id)
 
-    def use(self, load: Callable[[], Backend]) -> None:
-        """Switch to the backend that `load` returns. Drafting is off while it loads, and stays off if loading fails."""
-        self.healthy = False
-        self._held.clear()
-        self._began.clear()
-        self._backend = load()
-        self.healthy = True
-
     def drop(self, seq_id: int) -> None:
         """Free a stream's cache. Unknown ids are ignored."""
         self._began.pop(seq_id, None)

@@ -44,7 +44,6 @@ from mesh.worker.ring.scheduling.priorities import opening_rows
 from mesh.worker.ring.scheduling.sequence import SequenceState, check
 from mesh.worker.ring.scheduling.speculation import Speculation
 from mesh.worker.ring.scheduling.trees import TreeSpeculation
-from mesh.worker.speculative.completions import CompletionBuffer
 from mesh.worker.speculative.model import DraftModel
 from topology.model import recurrent_sequences
 
@@ -69,10 +68,10 @@ class Scheduler:
     of stages in the ring. `can_rewind` and `prefix_ttl_rows` come from the backend
     (`mesh.worker.backends.contract.Backend`). `vocabulary` is the number of rows of the model's embedding, which may
     differ from the tokenizer's size. `speculates` enables speculative decoding, and `drafts` is the draft model.
-    `completions` records finished completions. `resumed` are requests of an earlier epoch that will be restarted, and
-    its prefixes, which have these `texts`. New sequences get ids above `seq_id_base`. `snapshots` are this stage's, if
-    the model is recurrent. `link_row_s` is the time of one row's hidden state on a link. `disk` is the prefix cache's
-    disk tier, if the ring has one. `large_chunk` is `Assignment.prefill_rows`.
+    `resumed` are requests of an earlier epoch that will be restarted, and its prefixes, which have these `texts`. New
+    sequences get ids above `seq_id_base`. `snapshots` are this stage's, if the model is recurrent. `link_row_s` is the
+    time of one row's hidden state on a link. `disk` is the prefix cache's disk tier, if the ring has one. `large_chunk`
+    is `Assignment.prefill_rows`.
     """
 
     def __init__(
@@ -91,7 +90,6 @@ class Scheduler:
         speculates: bool = True,
         link_row_s: float = 0.0,
         drafts: DraftModel | None = None,
-        completions: CompletionBuffer | None = None,
         resumed: Sequence[ResumeRequest] = (),
         texts: Mapping[int, CachedPrefix] = MappingProxyType({}),
         seq_id_base: int = 0,
@@ -118,7 +116,6 @@ class Scheduler:
             link_row_s=link_row_s,
             clock=clock,
         )
-        self._completions = completions
         self._splits_prompts = can_rewind and snapshots is not None
         self._chunks_in_flight = 0
         self._last_seq_id = seq_id_base
@@ -289,8 +286,6 @@ class Scheduler:
         """Remove a finished request, and keep its sequence in the prefix cache."""
         if self._disk is not None:
             self._disk.save(seq, is_last=True)
-        if self._completions is not None and not seq.is_cancelled:
-            self._completions.add(seq.tokens, seq.request.prompt_tokens)
         self._cache.cache_prefix(seq)
         self._remove(seq)
 
