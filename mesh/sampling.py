@@ -26,8 +26,6 @@ MAX_GRAMMAR_BYTES = 128 << 10
 MAX_SAMPLING_BYTES = MAX_GRAMMAR_BYTES + (16 << 10)
 #: The most adapters of one request, and the longest name of one.
 _MAX_ADAPTERS, _MAX_NAME_CHARACTERS = 32, 256
-#: The first protocol whose workers know `SamplingParams.penalty_window`.
-WINDOW_PROTOCOL = 4
 #: The LoRA adapters of a sequence, ascending: each one's place among those of the job, and its scale, which is not 0.
 AdapterScales = tuple[tuple[int, float], ...]
 _UINT32, _UINT64 = 2**32 - 1, 2**64 - 1

@@ -1,32 +1,20 @@
-"""The number of this release, and the versions of the protocol between sites that it speaks. Pure.
+"""The number of this release, and the version of the protocol between sites that it speaks. Pure.
 
-The package's metadata is built from `VERSION`. To find out what another site understands, ask the peer's view of the
-mesh: `view.release(site).speaks(4)`. docs/contributing.md has the rules for changing a wire format.
-
-    protocol  first release  what it added
-    1         0.1.0          refuses unknown fields, and does not publish its release
-    2         0.2.0          skips unknown fields and messages; pools hidden states; takes images
-    3         0.3.0          keeps prefixes on disk
-    4         0.4.0          counts penalties in a window; knows trust marks
-    5         0.6.0          keeps prefixes from epoch to epoch; mirrors a ring with stages of any shape
-    6         0.7.0          fetches a private file with its job's key, and keeps the copy to itself
+The package's metadata is built from `VERSION`. Programs tell each other a range of protocols, so that a later release
+may speak several. docs/contributing.md has the rules for changing a wire format.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 VERSION = "0.7.0"
-#: The newest protocol of this release, and the oldest that it still speaks: at most that of the release before.
-PROTOCOL: Final = 6
-OLDEST_PROTOCOL: Final = 3
+PROTOCOL: Final = 7
 #: The key of the gossip entry in which a peer publishes its `Release`.
 RELEASE_KEY: Final = "release"
 
-#: For each protocol that this release no longer speaks, the last release that does.
-_LAST_RELEASE: Final = {1: "0.2", 2: "0.3"}
 _MAX_PROTOCOL: Final = 0xFFFF
 _NUMBER: Final = re.compile(r"[0-9A-Za-z][0-9A-Za-z.+-]{0,31}")
 
@@ -54,38 +42,26 @@ class Release(NamedTuple):
         return {"version": self.version, "protocols": [self.oldest, self.newest]}
 
     @classmethod
-    def read(cls, document: object) -> Release:
-        """Parse the release that another program sent. Returns `UNVERSIONED` if it is missing or invalid."""
+    def read(cls, document: object) -> Release | None:
+        """Parse the release that another program sent. Returns None if it is missing or invalid."""
         match document:
             case {"version": str(version), "protocols": [int(oldest), int(newest), *_]}:
                 if _NUMBER.fullmatch(version) and 0 <= oldest <= newest <= _MAX_PROTOCOL:
                     return cls(version, oldest, newest)
-        return UNVERSIONED
+        return None
 
 
-THIS_RELEASE: Final = Release(VERSION, OLDEST_PROTOCOL, PROTOCOL)
-#: The last release whose peers did not publish their version.
-UNVERSIONED: Final = Release("0.1.0", 1, 1)
-
-
-def common_protocol(releases: Iterable[Release]) -> int | None:
-    """Return the newest protocol that all `releases` (at least one) support, or None."""
-    _, oldest, newest = zip(*releases, strict=True)
-    return min(newest) if max(oldest) <= min(newest) else None
-
-
-def by_way_of(protocol: int, target: Release) -> str:
-    """Return the end of the advice to upgrade a peer of `protocol` to `target`: the known releases between, if any."""
-    steps = [version for each, version in _LAST_RELEASE.items() if protocol <= each < target.oldest]
-    return f" by way of Isthmus {' and then '.join(steps)}" if steps and protocol in _LAST_RELEASE else ""
+THIS_RELEASE: Final = Release(VERSION, PROTOCOL, PROTOCOL)
 
 
 def mismatch(releases: Mapping[str, Release]) -> str:
-    """Return a one-line message naming the two programs whose protocols are furthest apart, and which to upgrade.
+    """Return a one-line message naming the two programs whose protocols are furthest apart, and what to do.
 
     `releases` maps each program's name to its release.
     """
     old = min(releases, key=lambda name: releases[name].newest)
     new = max(releases, key=lambda name: releases[name].oldest)
-    advice = f"upgrade {old}{by_way_of(releases[old].newest, releases[new])}"
-    return f"{old} runs {releases[old]} and {new} runs {releases[new]}, which share no protocol: {advice}"
+    return (
+        f"{old} runs {releases[old]} and {new} runs {releases[new]}, which share no protocol: upgrade {old}. "
+        "To upgrade a mesh, stop all peers, install, and start them; jobs then come back"
+    )

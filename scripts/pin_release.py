@@ -18,7 +18,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 PINS = ROOT / "tests" / "releases"
 #: The file that each program's output goes to.
-PARTS = {"surface": "surface.txt", "documents": "documents.txt", "stored": "stored.json", "messages": "messages.json"}
+PARTS = {"surface": "surface.txt", "documents": "documents.txt", "stored": "stored.json"}
 #: Of `make`; the model that the sites of `documents` serve borrows its tokenizer.
 TOKENIZER = ROOT / ".models" / "SmolLM2-135M-Instruct"
 

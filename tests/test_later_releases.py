@@ -1,4 +1,4 @@
-"""What a later release may add is skipped, what the release before reads has not grown, and the rest is named."""
+"""What a later release may add is skipped, and a release that shares no protocol is named."""
 
 import json
 import random
@@ -15,7 +15,7 @@ from mesh.daemon.host.requests import read_assignment
 from mesh.daemon.network.releases import incompatible_sites
 from mesh.daemon.network.seeds import complain_while_alone
 from mesh.devices.device import LocalDevice
-from mesh.errors import IdentityError, JobNotFound, RequestError
+from mesh.errors import JobNotFound, RequestError
 from mesh.gossip import GossipConfig, GossipCore, incompatible, links
 from mesh.gossip.protocol import codec, messages
 from mesh.gossip.protocol.members import ALIVE, Claim
@@ -30,10 +30,10 @@ from mesh.tasks import messages as tasks
 from mesh.training import part as training
 from mesh.training.daemon.owner.spec import TrainingSpec
 from mesh.training.options import TrainingOptions
-from mesh.version import OLDEST_PROTOCOL, PROTOCOL, THIS_RELEASE, UNVERSIONED, VERSION, Release
+from mesh.version import PROTOCOL, THIS_RELEASE, VERSION, Release
 from mesh.weights.transfer.messages import numbers, read_numbers
 from mesh.wire.errors import METADATA_KEY, ending
-from mesh.wire.release import RELEASE_HEADER, admitting
+from mesh.wire.release import RELEASE_HEADER, admit
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.ring import frames
 from mesh.worker.ring.timing import StageTimes
@@ -42,7 +42,8 @@ from topology.errors import ConstraintError
 from topology.snapshot import Decoding
 
 NEW = {"a": [1, "later"]}
-FAR = Release("9.0.0", 90, 91)
+EARLIER, NEXT, FAR = Release("0.6.0", 3, 5), Release("8.0.0", PROTOCOL, PROTOCOL + 1), Release("9.0.0", 90, 91)
+STEP_TO_TAKE = "To upgrade a mesh, stop all peers, install, and start them; jobs then come back"
 DEVICE = Device(
     "cpu0", "cpu", "amd", 1 << 30, 1 << 30, {"float32": 1e9}, 1e9,
     held=(Held("toy", "", 0, 2, (0, 2), (0, 8)),), decoding={"float32": Decoding(1e-5, 1e-9, 1e9)},
@@ -86,7 +87,6 @@ def test_ring_frames_are_read_without_later_fields(frame):
 
 
 def test_ring_frames_leave_out_the_fields_that_few_steps_set():
-    """A field that is added must be left out where `Assignment.protocol` is that of the release before."""
     step, result, about, failed = (msgpack.unpackb(frame.encode()) for frame in FRAMES)
     lists = [step, step[0][0], step[1][0], step[3][0], step[5][0], result, result[0][0], about, failed]
     assert [*map(len, lists)] == [11, 6, 8, 4, 4, 4, 5, 2, 2]
@@ -106,7 +106,7 @@ def test_what_users_write_stays_strict():
         TrainingOptions.parse({"rounds": 1, "stpes": 2})
 
 
-def test_an_assignment_has_the_protocol_of_its_ring_and_an_owner_that_names_none_is_told_to_upgrade(plan):
+def test_an_assignment_has_the_protocol_of_its_ring_and_a_site_refuses_any_other(plan):
     sent = assignments(plan, job="j", epoch=(1, "a"), model="toy")["a/cpu0"].to_dict()
     del sent["protocol"]
 
@@ -114,11 +114,7 @@ def test_an_assignment_has_the_protocol_of_its_ring_and_an_owner_that_names_none
         return read_assignment(msgpack.packb(wider(sent) | more), "j", (1, "a"))
 
     assert read(protocol=PROTOCOL).protocol == PROTOCOL
-    assert read(protocol=3).same_shard(read(protocol=PROTOCOL)), "a worker keeps its caches when its ring is upgraded"
-    assert read(protocol=2).protocol == 2, "0.3 names it for files, and for a site whose release it does not know yet"
-    with pytest.raises(
-        RequestError, match=r"owner Isthmus 0\.1\.0 .*: upgrade it by way of Isthmus 0\.2 and then 0\.3$"
-    ):
+    with pytest.raises(RequestError, match="ring speaks protocol None,"):
         read()
     with pytest.raises(RequestError, match="ring speaks protocol 1,"):
         read(protocol=1)
@@ -182,11 +178,11 @@ def answers(peer, data, now=1.0, source="b:1"):
     return [data for _, data in peer.datagrams(now)]
 
 
-def test_a_peer_of_gossip_version_3_is_named_once_and_forgotten_when_it_is_upgraded():
+def test_a_peer_of_an_earlier_gossip_version_is_named_once_and_forgotten_when_it_is_upgraded():
     peer = core()
     assert answers(peer, ping(3)) == answers(peer, ping(3)) == []
     (reason,) = peer.incompatible.news()
-    assert reason.startswith(f"the peer at b:1 runs Isthmus 0.1.0+bebffa40 (protocol 0) and me runs {THIS_RELEASE}")
+    assert reason.startswith(f"the peer at b:1 runs an earlier release (gossip version 3) and me runs {THIS_RELEASE}")
     assert reason.endswith("upgrade the peer at b:1")
     assert (peer.incompatible.reasons(1.0), peer.counters["foreign"]) == ({"b:1": reason}, 2)
     answers(peer, ping(codec.VERSION))
@@ -196,13 +192,13 @@ def test_a_peer_of_gossip_version_3_is_named_once_and_forgotten_when_it_is_upgra
 def test_peers_of_different_gossip_versions_tell_each_other_their_releases():
     peer, later = core(), ping(codec.VERSION + 1)
     (notice,) = answers(peer, later)
-    assert notice == b"ISTM\0" + later[5:13] + msgpack.packb([True, VERSION, OLDEST_PROTOCOL, PROTOCOL])
+    assert notice == b"ISTM\0" + later[5:13] + msgpack.packb([True, VERSION, PROTOCOL, PROTOCOL])
     assert len(notice) < len(later)
     assert answers(peer, later, 2.0) == [], "notices are rare"
     assert answers(peer, CODEC.join_notice(Notice(False, FAR)), 60.0) == [], "an answer is not answered"
     first, second = peer.incompatible.news()
     assert f"a later release (gossip version {codec.VERSION + 1})" in first
-    assert f"me runs {THIS_RELEASE} and the peer at b:1 runs {FAR}, which share no protocol: upgrade me" == second
+    assert f"me runs {THIS_RELEASE} and the peer at b:1 runs {FAR}, which share no protocol: upgrade me." in second
     assert answers(core(), CODEC.join_notice(Notice(True, FAR))) == [CODEC.join_notice(Notice(False, THIS_RELEASE))]
 
 
@@ -224,46 +220,28 @@ def test_notices_change_no_membership_and_take_bounded_memory():
     assert answers(core(), CODEC.join_notice(Notice(True, FAR))[:-3]) == []
 
 
-def test_plans_take_the_protocol_that_most_sites_speak_and_name_who_is_left_out():
-    own, later = Release("0.2.0", 1, 2), Release("0.3.0", 2, 3)
-    assert incompatible_sites("me", {"me": own, "a": UNVERSIONED, "b": own}) == {}
-    assert list(incompatible_sites("me", {"me": own, "a": UNVERSIONED, "b": later})) == ["a"]
-    found = incompatible_sites("me", {"me": own, "a": UNVERSIONED, "b": later, "c": UNVERSIONED, "d": FAR})
-    assert found == {
-        "b": f"a runs {UNVERSIONED} and b runs {later}, which share no protocol: upgrade a by way of Isthmus 0.2",
-        "d": f"me runs {own} and d runs {FAR}, which share no protocol: upgrade me by way of Isthmus 0.3",
+def test_only_the_sites_that_share_no_protocol_are_left_out():
+    releases = {"me": THIS_RELEASE, "a": EARLIER, "b": NEXT, "c": FAR}
+    assert incompatible_sites("me", {site: each.to_dict() for site, each in releases.items()} | {"d": "junk"}) == {
+        "a": f"a runs {EARLIER} and me runs {THIS_RELEASE}, which share no protocol: upgrade a. {STEP_TO_TAKE}",
+        "c": f"me runs {THIS_RELEASE} and c runs {FAR}, which share no protocol: upgrade me. {STEP_TO_TAKE}",
     }
 
 
-def test_only_peers_of_the_release_before_stay_and_earlier_ones_are_told_the_way():
-    earlier = {"a": UNVERSIONED, "b": Release("0.2.0", 1, 2), "c": Release("0.3.0", 2, 3)}
-    found = incompatible_sites("me", {"me": THIS_RELEASE, **earlier})
-    assert {site: why.partition("which share no protocol: ")[2] for site, why in found.items()} == {
-        "a": "upgrade a by way of Isthmus 0.2 and then 0.3",
-        "b": "upgrade b by way of Isthmus 0.3",
-    }
+def header(release, *more):
+    return "mesh-release", " ".join(map(str, (*release, *more)))
 
 
-@pytest.mark.parametrize("release", ["0.2.0 1 2", "0.3.0 2 3"])
-def test_a_client_of_an_earlier_release_is_admitted(release):
-    with admitting([("mesh-release", release)]):
-        pass
+def test_a_caller_that_shares_a_protocol_or_names_no_release_is_admitted():
+    for metadata in (None, [RELEASE_HEADER], [header(NEXT, "later")], [("mesh-release", "junk")]):
+        admit(metadata)
 
 
-def test_a_later_caller_without_a_common_protocol_is_refused_with_both_versions():
-    for metadata in (None, [RELEASE_HEADER], [("mesh-release", "0.3.0 2 3 later")], [("mesh-release", "junk")]):
-        with admitting(metadata):
-            pass
-    with pytest.raises(RequestError, match=rf"the peer runs Isthmus {VERSION} .* the caller runs Isthmus 9\.0\.0"):
-        admitting([("mesh-release", "9.0.0 90 91")]).__enter__()
-
-
-def test_a_caller_that_names_no_release_and_proves_nothing_learns_the_release_of_the_peer():
-    both = rf"^no \(the peer runs Isthmus {VERSION}, the caller 0\.1\.0 or earlier"
-    with pytest.raises(IdentityError, match=both), admitting(None):
-        raise IdentityError("no")
-    with pytest.raises(IdentityError, match=r"^no$"), admitting([RELEASE_HEADER]):
-        raise IdentityError("no")
+@pytest.mark.parametrize(("release", "older"), [(EARLIER, "the caller"), (FAR, "the peer")])
+def test_a_caller_without_a_common_protocol_is_refused_with_both_versions(release, older):
+    with pytest.raises(RequestError, match=rf"upgrade {older}\. {STEP_TO_TAKE}$") as refusal:
+        admit([header(release)])
+    assert f"the caller runs {release}" in str(refusal.value) and f"the peer runs {THIS_RELEASE}" in str(refusal.value)
 
 
 def test_a_refusal_by_a_peer_of_another_release_names_both_versions():
@@ -271,17 +249,20 @@ def test_a_refusal_by_a_peer_of_another_release_names_both_versions():
         refusal = RpcFailure(grpc.StatusCode.INVALID_ARGUMENT, "no", [(METADATA_KEY, RequestError.code), *metadata])
         return str(from_rpc(refusal, "a:1", "submit", 1.0))
 
-    assert str(from_rpc(RpcFailure(*ending(RequestError("no"))), "a:1", "submit", 1.0)) == "no"
-    assert shown() == f"no (the peer runs Isthmus 0.1.0 or earlier, the caller {VERSION})"
-    assert shown(("mesh-release", "0.2.0 1 2")) == f"no (the peer runs Isthmus 0.2.0, the caller {VERSION})"
+    assert str(from_rpc(RpcFailure(*ending(RequestError("no"))), "a:1", "submit", 1.0)) == shown() == "no"
+    assert shown(header(NEXT)) == f"no (the peer runs Isthmus 8.0.0, the caller {VERSION})"
+    assert shown(header(EARLIER)) == (
+        f"the peer runs {EARLIER} and the caller runs {THIS_RELEASE}, which share no protocol: upgrade the peer. "
+        f"{STEP_TO_TAKE}"
+    )
 
 
 def test_members_are_shown_with_their_versions_and_who_is_incompatible(capsys):
-    members = [{"site": "a", **THIS_RELEASE.to_dict()}, {"site": "b", **UNVERSIONED.to_dict()}, {"site": "c"}]
+    members = [{"site": "a", **THIS_RELEASE.to_dict()}, {"site": "b", **EARLIER.to_dict()}, {"site": "c"}]
     show_members({"members": members, "incompatible": [{"address": "d:1", "reason": "both versions"}]})
     rows = [line.split() for line in capsys.readouterr().out.splitlines()]
-    assert ["a", VERSION, f"{OLDEST_PROTOCOL}-{PROTOCOL}"] in rows
-    assert ["b", "0.1.0", "1"] in rows
+    assert ["a", VERSION, str(PROTOCOL)] in rows
+    assert ["b", "0.6.0", "3-5"] in rows
     assert ["incompatible:", "both", "versions"] in rows
 
 

@@ -30,7 +30,6 @@ from mesh.protocol.worker import (
     WorkerRequest,
 )
 from mesh.sampling import SamplingParams
-from mesh.version import PROTOCOL
 from mesh.worker.inbox import CommandQueue
 from mesh.worker.ring.epoch_channel import EpochChannel
 from mesh.worker.ring.links import RingChannels
@@ -244,6 +243,4 @@ def _whole(context: int, requests: int) -> Assignment:
     shard: dict[str, Any] = {"rank": 0, "size": 1, "kv_heads": (0, 0), "columns": (0, 0), "vocabulary": (0, 0)}
     place: dict[str, Any] = {"stage": 0, "stages": 1, "start": 0, "end": 1, "device": "cpu", "threads": 1}
     memory: dict[str, Any] = {"memory_bytes": 0, "context": context, "requests": requests}
-    return Assignment.of(
-        job="emulated", epoch=_EPOCH, model="target", dtype="float16", protocol=PROTOCOL, **shard, **place, **memory
-    )
+    return Assignment.of(job="emulated", epoch=_EPOCH, model="target", dtype="float16", **shard, **place, **memory)

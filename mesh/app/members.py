@@ -27,7 +27,7 @@ from mesh.errors import ConfigError
 from mesh.gossip import Gossip
 from mesh.gossip.distances import LINKS
 from mesh.gossip.membership.absent import KnownSite
-from mesh.version import RELEASE_KEY, THIS_RELEASE, UNVERSIONED
+from mesh.version import RELEASE_KEY
 
 logger = logging.getLogger(__name__)
 
@@ -72,9 +72,7 @@ def capabilities(config: PeerConfig, devices: list[LocalDevice]) -> dict[str, An
         threads=[local.threads for local in devices],
     )
     entry = {"region": config.region, "devices": entries, "relays": config.relay_mbps > 0}
-    entry["ggml_shards"] = True  # or peers of 0.3 take this site for one of 0.2
     entry["relay_bandwidth"] = config.relay_mbps * 1e6 / 8
-    entry["layer_sizes"] = True  # see `topology.snapshot.Site.older_workers`
     entry["encodes"] = not config.emulate  # a busy machine's loopback would pass for a slow line
     if config.location is not None:
         entry["location"] = list(config.location)
@@ -130,10 +128,7 @@ async def watch_members(gossip: Gossip, registry: Registry, view: MeshView, pres
     with gossip.events(LINKS, RELEASE_KEY, POWER) as events:
         async for event in events:
             presence.note(event.kind, event.site)
-            # A peer of 0.1.0 publishes no release, so any event may be the first sign of it.
-            release = view.release(event.site)
-            is_doubtful = release is UNVERSIONED or (event.key == RELEASE_KEY and release != THIS_RELEASE)
-            reason = view.incompatibility(event.site) if is_doubtful else None
+            reason = view.incompatibility(event.site) if event.key == RELEASE_KEY else None
             if reason and reason != logged.get(event.site):
                 logged[event.site] = reason
                 logger.warning("%s", reason)

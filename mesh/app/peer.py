@@ -49,7 +49,7 @@ from mesh.gossip.protocol.sealing import REFUSALS
 from mesh.protocol.job_states import ASLEEP
 from mesh.protocol.site_states import SiteState
 from mesh.protocol.survival import Survival
-from mesh.version import RELEASE_KEY, THIS_RELEASE
+from mesh.version import RELEASE_KEY, THIS_RELEASE, Release
 from topology.weights.rules import shares_spares
 
 logger = logging.getLogger(__name__)
@@ -468,10 +468,9 @@ class Peer:
         return {"client_address": self._view.client_address(site)} if is_own or self._view.switch_to(site) else {}
 
     def _release_of(self, site: str) -> dict[str, Any]:
-        """A member's software `version` and `protocols`; None until one of its gossip entries has arrived."""
-        if site != self.site and all(self._gossip.entry(site, key) is None for key in (RELEASE_KEY, "load")):
-            return dict.fromkeys(THIS_RELEASE.to_dict())
-        return self._view.release(site).to_dict()
+        """A member's software `version` and `protocols`; None until its gossip entry has arrived."""
+        release = THIS_RELEASE if site == self.site else Release.read(self._gossip.entry(site, RELEASE_KEY))
+        return dict.fromkeys(THIS_RELEASE.to_dict()) if release is None else release.to_dict()
 
     def state(self) -> str:
         """The peer's lifecycle state: `serving` or `leaving`."""

@@ -13,7 +13,6 @@ from rich.text import Text
 from mesh.cli.frame import printable
 from mesh.cli.gaps import lost
 from mesh.cli.wrapping import column_widths, terminal_width, wrapped
-from mesh.version import UNVERSIONED, VERSION
 
 if TYPE_CHECKING:
     from topology.network.pair_report import PairReport
@@ -107,8 +106,6 @@ def show_members(document: Mapping[str, Any]) -> None:
     ]
     present = [column for column in columns if any(column in row for row in rows)]
     table([_title(column) for column in present], [[_cell(c, row.get(c)) for c in present] for row in rows])
-    if rows and "version" not in present:
-        say(f"this peer shows no versions: it runs Isthmus {UNVERSIONED.version} or earlier, this command {VERSION}")
     for peer in document.get("incompatible") or ():
         say(f"incompatible: {peer['reason']}")
     clocks = identity.get("clocks_off_s") if isinstance(identity, Mapping) else None

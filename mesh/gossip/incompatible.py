@@ -14,8 +14,6 @@ MAX_ADDRESSES: Final = 32
 FORGET_S: Final = 600.0
 #: The minimum time between two notices to one address.
 NOTICE_GAP_S: Final = 10.0
-#: The releases that send no notices, by their version of gossip.
-_EARLIER: Final = {3: Release("0.1.0+bebffa40", 0, 0)}
 
 
 class _Sighting(NamedTuple):
@@ -49,7 +47,7 @@ class IncompatiblePeers:
         ):
             return None
         known = before.release if before is not None else None
-        release = notice.release if notice is not None else _EARLIER.get(datagram.version, known)
+        release = notice.release if notice is not None else known
         wanted = notice.asks if notice is not None else datagram.version > VERSION
         notified_s = before.notified_s if before is not None else now - NOTICE_GAP_S
         due = wanted and now >= notified_s + NOTICE_GAP_S

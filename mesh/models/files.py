@@ -28,7 +28,7 @@ FLAT_POOLING = "1_Pooling.config.json"
 #: Likewise for the chat template for tools, the only one in `TEMPLATES` that a request can choose.
 FLAT_TOOL_TEMPLATE = f"{TEMPLATES}.tool_use.jinja"
 _NESTED = {FLAT_POOLING: POOLING_FILES[-1], FLAT_TOOL_TEMPLATE: f"{TEMPLATES}/tool_use.jinja"}
-#: The files that earlier releases left out of a manifest. They come last in it: see `mesh.compat.former_manifest`.
+#: The files that earlier releases left out of a manifest. They come last in it: see `mesh.models.blocks.former`.
 LATER_FILES = (POOLING_DEFAULTS, FLAT_TOOL_TEMPLATE)
 #: The small files that are read: configs, vocabularies, templates. Other files, such as a README, are not transferred
 #: and do not affect the model's identity. For one more, see `has_pooling_defaults`.

@@ -11,7 +11,7 @@ from msgspec import Meta
 from mesh.errors import ModelError
 from mesh.protocol.limits import MAX_BYTES, MAX_DELAY_S, MAX_TOKENS
 from mesh.protocol.work import ShardWork
-from mesh.version import OLDEST_PROTOCOL
+from mesh.version import PROTOCOL
 from topology.cost.heads import belong, kv_span, whole_groups
 from topology.cost.weights import Share, end_bytes, kv_by_layer, spanned_bytes, weights_by_layer
 from topology.model import DTYPE_BYTES, GGML, JAX, MAX_ADAPTERS, MAX_GROUP, PACKED, state_slots
@@ -100,13 +100,6 @@ class CacheSettings:
 
 _GROUPS: Final = {"shard": ShardSlices, "link": LinkSettings, "drafting": DraftSettings, "cache": CacheSettings}
 _GROUP_OF: Final = {each.name: group for group, kind in _GROUPS.items() for each in fields(kind)}
-#: The keys of release 0.2, in its order. Any other is sent only if it is set, so its default has to be empty.
-_ALWAYS_SENT: Final = (
-    "job", "epoch", "model", "dtype", "device", "threads", "memory_bytes", "context", "stage", "stages", "start", "end",
-    "rank", "size", "kv_heads", "columns", "vocabulary", "requests", "wire_dtype", "code", "code_in", "heads",
-    "onward_bytes_per_s", "onward_s", "content", "backend", "format", "draft", "drafts", "tells_held",
-    "protocol", "spare_bytes", "all_on_gpus",
-)  # fmt: skip
 
 
 def grouped(flat: Mapping[str, Any]) -> dict[str, Any]:
@@ -158,9 +151,8 @@ class Assignment:
     draft: Assignment | None = None
     #: Whether the worker keeps reporting its cached requests and open channels (`mesh.protocol.worker.HoldsEvent`).
     tells_held: bool = False
-    #: The protocol version of the whole ring (`mesh.version`): a worker uses no feature of a later version. The version
-    #: may change while a worker keeps its caches.
-    protocol: Annotated[int, Meta(ge=1, le=0xFFFF)] = field(default=OLDEST_PROTOCOL, compare=False)
+    #: The protocol version of the whole ring (`mesh.version`). A site refuses one that it does not speak.
+    protocol: Annotated[int, Meta(ge=1, le=0xFFFF)] = field(default=PROTOCOL, compare=False)
     #: The part of `memory_bytes` that the site may reclaim (`mesh.daemon.host.spare_memory`).
     spare_bytes: _Bytes = 0
     #: llama.cpp's name of the GPU ("CUDA0", "Vulkan0"); empty for the CPU. The host fills it in, as it does `device`.
@@ -278,8 +270,7 @@ class Assignment:
 
     def to_dict(self) -> dict[str, Any]:
         """The assignment as a dict that msgpack can serialise: the inverse of `from_dict`."""
-        flat = self._flat() | {"draft": self.draft and self.draft.to_dict()}
-        return {key: flat[key] for key in _ALWAYS_SENT} | {key: value for key, value in flat.items() if value}
+        return self._flat() | {"draft": self.draft and self.draft.to_dict()}
 
     @classmethod
     def from_dict(cls, document: dict[str, Any]) -> Assignment:

@@ -7,8 +7,6 @@ from typing import Final
 
 from mesh.common.codec import encode
 
-#: The first protocol whose workers know the disk tier. An owner of 0.3 may name an earlier one.
-DISK_PROTOCOL: Final = 3
 #: Shorter prompts are not saved, and fewer missing positions not looked up: a lookup takes a pass of the ring.
 MIN_DISK_TOKENS: Final = 256
 #: Keys need the model's root hash. No prompt waits while more than this is left to hash.

@@ -7,8 +7,6 @@ from typing import Final
 
 #: The least sequence id of a draft tree's branch. Those of requests are below it.
 FIRST_BRANCH_ID: Final = 2**62
-#: The protocol from which workers keep prefixes for the next epoch, and standbys may be shards or feed other standbys.
-LASTING_PROTOCOL: Final = 5
 #: How the name begins under which an epoch resumes a sequence without a request, as a prefix. A `StopGeneration` with
 #: this alone drops all prefixes. The name of a request begins with its job's id.
 PREFIX: Final = "prefix:"

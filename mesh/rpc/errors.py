@@ -23,7 +23,7 @@ from mesh.errors import (
 from mesh.rpc.proxy import shown_address, split_ticket
 from mesh.version import VERSION
 from mesh.wire.errors import METADATA_KEY, one_line, read_details
-from mesh.wire.release import other_release
+from mesh.wire.release import with_release
 
 #: gRPC has one status for a refusal, a reset and a silence. These words of its own and of the system mean the last.
 _SILENCE = re.compile("timeout|timed out|deadline|unreachable|no route", re.IGNORECASE)
@@ -111,16 +111,13 @@ def from_rpc(error: grpc.RpcError, address: str, what: str, deadline_s: float, *
         kind = BY_CODE.get(code, MeshError)
         # These errors may be due to a version mismatch, so mention the peer's release if it differs.
         doubtful = kind in (RequestError, ConfigError, IdentityError, MeshError) and isinstance(error, grpc.Call)
-        raised = kind(details + other_release(error.trailing_metadata()) if doubtful else details)
+        raised = kind(with_release(details, error.trailing_metadata()) if doubtful else details)
         if isinstance(error, grpc.Call):
             read_details(raised, error.trailing_metadata())
         return raised
     if status is grpc.StatusCode.UNAVAILABLE:
-        if "too many pings" in details.lower().replace("_", " "):  # peers have allowed any number since 0.1.0
-            return ConnectionLost(
-                f"what answers at {address} refuses the pings of Isthmus {VERSION}: it is a proxy, or a peer of "
-                "0.1.0+bebffa40 or earlier, which has to be upgraded"
-            )
+        if "too many pings" in details.lower().replace("_", " "):  # peers allow any number
+            return ConnectionLost(f"what answers at {address} refuses the pings of Isthmus: it is a proxy, not a peer")
         is_silence = bool(_SILENCE.search(details))
         if begun:
             lost = ConnectionSilent if is_silence else ConnectionLost

@@ -252,7 +252,7 @@ def remembered(kept: Path, folder: Path) -> Manifest | None:
         if then == now:
             return manifest
         last, size, *_ = now.pop()
-        if then == now and last in LATER_FILES:  # see `compat.former_manifest`
+        if then == now and last in LATER_FILES:  # see `former_manifest`
             entry = _entry(file_in(folder, last), size, lambda count: None)
             return replace(manifest, files=(*manifest.files, replace(entry, name=last)))
     except OSError, ValueError, TypeError, ModelError:

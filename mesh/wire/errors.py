@@ -19,7 +19,7 @@ __all__ = ["ending", "one_line", "read_details", "status_of"]
 
 #: Key of the trailing metadata that carries `MeshError.code`.
 METADATA_KEY = "mesh-error"
-#: The metadata key of each attribute of an error that crosses gRPC. Peers of 0.1.0 neither send nor read them.
+#: The metadata key of each attribute of an error that crosses gRPC.
 DETAIL_KEYS = {"field": "mesh-error-field", "reason": "mesh-error-reason", "retry_after_s": "mesh-error-retry-after"}
 
 #: Longest message sent. gRPC refuses trailers over 8 KiB, and percent encoding can triple a byte.

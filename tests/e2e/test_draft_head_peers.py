@@ -4,9 +4,7 @@ import pytest
 from tokenizers import Tokenizer, models
 
 from benchmarks.families.tiny_heads import PROMPT, write_safetensors_with_head, write_with_head
-from mesh.version import VERSION
-from tests.support.e2e.far_peers import GREEDY, SITES, far_fleet, served, sites_with_folders
-from tests.support.e2e.fleets import NO_PROBES
+from tests.support.e2e.far_peers import GREEDY, SITES, far_fleet, served
 
 TOKENS = 56
 
@@ -45,23 +43,3 @@ def test_pytorch_drafts_with_the_head_of_a_checkpoint(tmp_path):
         print({key: drafted.timings[key] for key in ("turns", "drafted", "accepted")})
         assert drafted.token_ids == plain.token_ids
         assert not plain.timings.get("drafted") and drafted.timings["accepted"] > 16
-
-
-@pytest.mark.long
-def test_a_ring_with_a_site_of_the_earlier_release_drafts_with_the_head(tmp_path):
-    sites = sites_with_folders(tmp_path)
-    expected = write_with_head("glm4moe", tmp_path / "a" / "model.gguf", 16, vocab=1000, noise=0.25)
-    with far_fleet(sites, earlier=["c"], **NO_PROBES) as (fleet, client):
-        job, why = served(client, "model.gguf")
-        assert "c" in job.plan.ring and VERSION not in fleet.run_earlier("--version")
-        assert "also runs the model's draft head" in why
-        assert job.generate(PROMPT, max_tokens=16, **GREEDY).token_ids == expected
-
-
-@pytest.mark.long
-def test_a_private_file_is_served_without_the_site_of_the_earlier_release(tmp_path):
-    expected = write_with_head("glm4moe", path := tmp_path / "model.gguf", 16, vocab=1000, noise=0.25)
-    with far_fleet(earlier=["c"], **NO_PROBES) as (_, client):
-        job, why = served(client, path, stages=2)
-        assert set(job.plan.ring) == {"a", "b"} and "c is left out: its release cannot keep the file private" in why
-        assert job.generate(PROMPT, max_tokens=16, **GREEDY).token_ids == expected

@@ -1,7 +1,5 @@
 """Real peers far apart draft with a model that a job names, and that only the first of them has."""
 
-import shutil
-
 import pytest
 
 import mesh
@@ -48,22 +46,6 @@ def test_sharded_stages_verify_the_trees_of_a_draft_model(pair):
         job, _ = served(client, path, draft=str(draft), stages=2, shards=[2, 2], backend="ggml")
         check_drafts(job, expected)
         assert TREES in fleet.log(job.plan.ring[0])
-
-
-@pytest.mark.long
-def test_a_ring_with_a_site_of_the_earlier_release_drafts_trees(tmp_path, sites, pair):
-    path, draft, expected = pair
-    with far_fleet(sites, earlier=["c"], rtt_ms=240.0) as (fleet, _):
-        for ring in ("ab", "ac", "abc", "cb"):
-            if ring[0] == "c":  # the earlier release owns the job, and drafts
-                path, draft = (shutil.copy(each, tmp_path / "c") for each in (path, draft))
-            logged = fleet.log(ring[0]).count(TREES)
-            with mesh.connect(fleet.address(ring[0]), token=fleet.token) as client:
-                job, _ = served(client, path, draft=str(draft), sites=list(ring), stages=len(ring))
-                assert job.plan.ring[0] == ring[0]
-                check_drafts(job, expected)
-                assert fleet.log(ring[0]).count(TREES) - logged == 1
-                job.cancel()
 
 
 @pytest.mark.long

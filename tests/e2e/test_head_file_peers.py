@@ -80,12 +80,3 @@ def test_the_head_drafts_on_after_a_site_is_lost(sites, model, lost):
             assert answer.timings["recoveries"] == 1
         print(ring, job.plan.ring, {key: answer.timings.get(key) for key in ("turns", "drafted", "accepted")})
         assert answer.token_ids == expected and answer.timings["accepted"] > TOKENS / 2
-
-
-@pytest.mark.long
-def test_a_ring_with_a_site_of_the_earlier_release_hands_on_taps(sites, model):
-    path, expected = model
-    with far_fleet(sites, earlier=["c"]) as (_, client):
-        job, why = served(client, path)
-        assert job.plan.model.head is not None, why
-        assert job.generate(PROMPT, max_tokens=TOKENS, **GREEDY).token_ids == expected

@@ -11,7 +11,6 @@ import psutil
 import pytest
 
 import mesh
-from simulations.drills.earlier import earlier_command
 from simulations.nat.internet import InternetAccess
 from tests.support.e2e.small import write_gguf
 from tests.support.nat.two_stages import READY_S, TOKENIZER, generate, hosts_of_workers, report
@@ -192,15 +191,3 @@ def test_a_link_local_address_is_not_dialled_on_another_link(internet, fleet):
     counters = subprocess.check_output([*printer.namespace.prefix, "cat", "/proc/net/snmp"], text=True)
     names, values = (line.split() for line in counters.splitlines() if line.startswith("Tcp:"))
     assert values[names.index("InSegs")] == "0"
-
-
-@pytest.mark.long
-def test_a_site_of_the_earlier_release_owns_a_job_of_two_that_have_a_cable(internet, fleet):
-    a, _ = start(fleet, internet, PRIVATE)
-    with earlier_command(None) as command:
-        fleet.add("old", a.router.machine(), command=command)
-        fleet.wait_connected()
-        wait_for_choice(fleet)
-        job = submit(fleet, str(write_gguf(fleet.models("old") / "model.gguf", TOKENIZER)), owner="old")
-        wait_for_ring(fleet, PRIVATE[1])
-        assert len(answer_through(fleet, job, PULL, 200)) == 200

@@ -1,6 +1,5 @@
 """A site that only dials out is a full member, in every kind of network and beside the release before."""
 
-import contextlib
 import json
 import socket
 import subprocess
@@ -9,8 +8,6 @@ from urllib.parse import urlsplit
 import pytest
 
 import mesh
-from mesh.errors import ConfigError
-from simulations.drills.earlier import earlier_command
 from simulations.nat.gateway import natpmp_service
 from simulations.nat.internet import InternetAccess
 from simulations.processes import MESH
@@ -167,20 +164,6 @@ def test_a_first_site_at_home_with_a_mapped_port_invites_others(internet, fleet)
         fleet.machines["second"].namespace.call(lambda: socket.create_connection((url.hostname, url.port), 30).close())
         fleet.run("first", "guest", "close")
         fleet.wait(lambda: len(mappings.table) == 1, "the router has the guests' port back")
-
-
-def test_a_site_of_the_release_before_with_open_ports_serves_with_a_home(internet, fleet):
-    with contextlib.ExitStack() as stack:
-        try:
-            command = stack.enter_context(earlier_command(None))
-        except ConfigError as error:
-            pytest.skip(str(error))
-        fleet.add("hub", internet.machine())  # that release ignores a site without a device
-        fleet.add("earlier", internet.machine(), command=command)
-        fleet.add("home", internet.machine(InternetAccess.PORT_RESTRICTED))
-        fleet.wait_connected()
-        serve(fleet, "home", "earlier")
-        serve(fleet, "earlier", "home")
 
 
 def test_the_drills_of_routers_and_relays_pass(namespaces, tmp_path):

@@ -1,6 +1,5 @@
 """The README's commands on machines whose address, IP version or clock is not the usual one."""
 
-import contextlib
 import json
 import math
 import time
@@ -9,11 +8,9 @@ from urllib.request import urlopen
 
 import pytest
 
-from mesh.errors import ConfigError
 from mesh.identity import certificate
 from mesh.identity.authority.authority import Authority
 from mesh.identity.invitation import Invitation
-from simulations.drills.earlier import earlier_command
 from simulations.nat.internet import InternetAccess
 from simulations.nat.typed import TypedFleet
 from simulations.processes import MESH
@@ -143,17 +140,7 @@ time.time = lambda: true_time() + float(ahead.read_text() or 0)
 """
 
 
-@pytest.fixture
-def earlier():
-    """The command of the release before."""
-    with contextlib.ExitStack() as stack:
-        try:
-            yield stack.enter_context(earlier_command(None))
-        except ConfigError as error:
-            pytest.skip(str(error))
-
-
-def test_a_running_hub_follows_its_corrected_clock_and_the_release_before_joins_it(internet, fleet, tmp_path, earlier):
+def test_a_running_hub_follows_its_corrected_clock_and_a_newcomer_joins_it(internet, fleet, tmp_path):
     (ahead := tmp_path / "ahead").write_text(str(9 * 3600))
     command = (*MESH[:-1], FAST_CLOCK + MESH[-1])
     with (
@@ -166,7 +153,7 @@ def test_a_running_hub_follows_its_corrected_clock_and_the_release_before_joins_
     fleet.wait(lambda: "the certificate was renewed" in fleet.log("hub"), "the hub signs again")
     assert fleet.run("hub", "status").returncode == 0
     invitation = fleet.run("hub", "invite").stdout.strip()
-    fleet.add("kim", internet.machine(), command=earlier, invitation=invitation)
+    fleet.add("kim", internet.machine(), invitation=invitation)
     fleet.wait_connected()
     serve(fleet, "kim", "hub")
 

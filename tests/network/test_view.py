@@ -245,17 +245,17 @@ def test_a_site_without_a_common_protocol_is_left_out_and_one_whose_release_is_s
     seen = view(
         {
             "capabilities": {site: capabilities() for site in sites},
-            "load": {site: {} if site == "d" else {"lent": {}} for site in sites},
-            "release": {"c": {"version": "9.0.0", "protocols": [90, 91]}},
+            "release": {
+                "c": {"version": "9.0.0", "protocols": [90, 91]},
+                "d": {"version": "0.6.0", "protocols": [3, 5]},
+            },
         },
         sites,
     )
     assert [site.name for site in seen.snapshot().sites] == ["a", "b"]
     assert sorted(seen.incompatible()) == ["c", "d"]
-    assert seen.incompatible()["d"].endswith("upgrade d by way of Isthmus 0.2 and then 0.3")
-    assert seen.incompatible()["c"].endswith(
-        "c runs Isthmus 9.0.0 (protocols 90 to 91), which share no protocol: upgrade a"
-    )
+    assert "upgrade d. To upgrade a mesh, stop all peers, install, and start them" in seen.incompatible()["d"]
+    assert "c runs Isthmus 9.0.0 (protocols 90 to 91), which share no protocol: upgrade a." in seen.incompatible()["c"]
 
 
 @pytest.mark.parametrize(

@@ -169,7 +169,7 @@ def test_a_prefix_ends_before_another_image(start, digest, cached):
     assert ask(start(images=True), PROMPT, images=(image._replace(digest=digest),)) == (ANSWER, cached)
 
 
-@pytest.mark.parametrize("off", [{"disk_tier": False}, {"prefix_folder": ()}, {"protocol": 2}])
+@pytest.mark.parametrize("off", [{"disk_tier": False}, {"prefix_folder": ()}])
 def test_a_ring_without_the_tier_writes_nothing(start, tmp_path, off):
     assert ask(start(**off), PROMPT) == (ANSWER, 0)
     assert not [*tmp_path.iterdir()]

@@ -8,8 +8,8 @@ import pytest
 
 from benchmarks.families.tiny_gguf import save
 from mesh.cli.models.chat_images import parts_of
-from mesh.compat import former_manifest
 from mesh.frontend.prompts import prepare
+from mesh.models.blocks.former import former_manifest
 from mesh.models.gguf_names import projector_for
 from mesh.models.gguf_parts import projector_of
 from mesh.models.text.tokenizer import Text

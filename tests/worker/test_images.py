@@ -67,9 +67,7 @@ def models(tmp_path_factory):
 
 def stages(folder, *cuts):
     bounds = [0, *cuts, LAYERS]
-    a = whole(
-        folder, context=512, requests=4, kv_heads=(0, 2), columns=(0, 96), images=True, protocol=2, stages=len(cuts) + 1
-    )
+    a = whole(folder, context=512, requests=4, kv_heads=(0, 2), columns=(0, 96), images=True, stages=len(cuts) + 1)
     return [
         a.changed(stage=stage, start=start, end=end, vocabulary=(0, VOCAB * (end == LAYERS)))
         for stage, (start, end) in enumerate(pairwise(bounds))

@@ -10,7 +10,6 @@ from benchmarks.families import architectures, tiny_gguf
 from benchmarks.families.tiny import VOCAB, write
 from mesh.errors import RequestError
 from mesh.protocol.worker import FailureEvent
-from mesh.version import PROTOCOL
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.pytorch.transformers_cache import _tensor_bytes, cache_keyword
 from mesh.worker.loader.skeleton import look
@@ -52,7 +51,7 @@ class Recorder:
 
 def two_stages(monkeypatch, layers=4, cut=2, **model):
     """A ring of two stages of a model, and the assignment of the whole model."""
-    whole = ring_fakes.assignment(context=256).changed(end=layers, protocol=PROTOCOL, threads=1, **model)
+    whole = ring_fakes.assignment(context=256).changed(end=layers, threads=1, **model)
     monkeypatch.setattr(ring_fakes.Seat, "_load", lambda seat, *args: load_stage(*args))
     always_draft(monkeypatch)
     cast = Cast([1, 1], sample=Recorder())

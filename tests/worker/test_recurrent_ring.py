@@ -2,13 +2,11 @@
 
 import random
 import zlib
-from dataclasses import replace
 from functools import partial
 
 import pytest
 
 from mesh.protocol.worker import FailureEvent
-from mesh.version import PROTOCOL
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.measures.pace import StepLog
 from mesh.worker.ring.cache import rewinding
@@ -35,11 +33,7 @@ def mostly_repeating(tokens):
 
 @pytest.fixture(autouse=True)
 def recurrent(monkeypatch):
-    def current(*args, **options):
-        return replace(assignment(*args, **options), protocol=PROTOCOL)
-
     monkeypatch.setattr(ring_fakes, "FakeBackend", RecurrentFake)
-    monkeypatch.setattr(ring_fakes, "assignment", current)
     monkeypatch.setattr(ring_fakes, "following", lambda tokens: zlib.crc32(bytes(tokens)) % VOCAB)
 
 

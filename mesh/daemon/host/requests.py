@@ -14,7 +14,6 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
-from mesh import compat
 from mesh.common.codec import convert, decode
 from mesh.daemon.host.prefixes import MAX_ENTRY_BYTES, MAX_PATHS
 from mesh.daemon.host.weights.sharing import KEY_BYTES
@@ -28,6 +27,7 @@ from mesh.protocol.limits import MAX_DELAY_S, MAX_IMAGE_BYTES, MAX_IMAGES, MAX_P
 from mesh.protocol.prefixes import HASH_BYTES, MAX_SENT
 from mesh.protocol.samples import MAX_SAMPLE_BYTES
 from mesh.sampling import MAX_SAMPLING_BYTES
+from mesh.version import PROTOCOL, THIS_RELEASE
 from topology.constraints import PRIORITIES
 from topology.model import MAX_ADAPTERS
 
@@ -210,7 +210,8 @@ def read_assignment(packed: bytes, job: str, epoch: tuple[int, str]) -> Assignme
             raise ValueError("it has both a draft model and a head's file")
     except (ValueError, TypeError) as error:
         raise RequestError(f"the assignment is invalid: {error}") from None
-    compat.check_protocol(document.get("protocol"))
+    if document.get("protocol") != PROTOCOL:
+        raise RequestError(f"the ring speaks protocol {document.get('protocol')}, and this site runs {THIS_RELEASE}")
     return found
 
 

@@ -14,11 +14,9 @@ from mesh.daemon.jobs.progress import LoadStep
 from mesh.daemon.jobs.sleepers import SleepingSites
 from mesh.errors import DeadlineExceeded, ModelMissing
 from mesh.protocol.assignment import Assignment
-from mesh.version import THIS_RELEASE, Release, common_protocol
 from mesh.wire.v1 import peer_pb2
 from topology.explain.eviction import RunningJob
 from topology.network.eligible import SiteLabels
-from topology.plan import Plan
 from topology.snapshot import Snapshot
 
 
@@ -191,10 +189,6 @@ class ClusterView(Protocol):
         """Whether any known site, present or not, is marked as trusted."""
         ...
 
-    def release(self, site: str) -> Release:
-        """The release that a site runs: `view.release(site).speaks(4)`. A site that published none counts as 0.1.0."""
-        ...
-
     def incompatible(self) -> Mapping[str, str]:
         """The live sites that snapshots omit for an incompatible release, each with a line that names both versions."""
         ...
@@ -251,16 +245,6 @@ class ClusterView(Protocol):
 def left_out(view: ClusterView) -> list[str]:
     """Return a line for a plan's explanation about each site that is excluded for running an incompatible release."""
     return [f"{site} is left out: {why}" for site, why in sorted(view.incompatible().items())]
-
-
-def ring_protocol(view: ClusterView, plan: Plan) -> int:
-    """The newest protocol version that the owner and all sites of a plan support, standbys included.
-
-    There may be none if a site has changed its release since planning. Then the owner's oldest version is returned, and
-    the site that lacks it refuses its shard with a reason.
-    """
-    sites = {*plan.sites, *(standby.site for standby in plan.standbys)}
-    return common_protocol([THIS_RELEASE, *map(view.release, sites)]) or THIS_RELEASE.oldest
 
 
 async def load_shard(

@@ -4,23 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from mesh.version import Release, common_protocol, mismatch
+from mesh.version import PROTOCOL, THIS_RELEASE, Release, mismatch
 
 
-def incompatible_sites(own: str, releases: Mapping[str, Release]) -> dict[str, str]:
-    """The sites that plans of the site `own` leave out, each with a message that names both releases.
+def incompatible_sites(own: str, published: Mapping[str, object]) -> dict[str, str]:
+    """The sites that the site `own` cannot work with, each with a message that names both releases.
 
-    `releases` are by site, and include `own`. A ring uses one protocol version. If the sites share none, the version of
-    the own release that most sites support is chosen, and the newest on a tie.
+    `published` has the sites' gossip entries "release". A site whose entry has not arrived yet counts as compatible.
     """
-    ours = releases[own]
-    protocols = range(ours.newest, ours.oldest - 1, -1)
-    chosen = max(protocols, key=lambda protocol: sum(each.speaks(protocol) for each in releases.values()))
-    kept = [own, *sorted(site for site, release in releases.items() if release.speaks(chosen))]
-    found = {}
-    for site, release in releases.items():
-        if not release.speaks(chosen):
-            # Such a site exists: if all kept sites shared a protocol with this one, that protocol would have won.
-            other = next(each for each in kept if common_protocol([release, releases[each]]) is None)
-            found[site] = mismatch({site: release, other: releases[other]})
-    return found
+    return {
+        site: mismatch({site: release, own: THIS_RELEASE})
+        for site, entry in published.items()
+        if site != own and (release := Release.read(entry)) is not None and not release.speaks(PROTOCOL)
+    }

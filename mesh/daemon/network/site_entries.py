@@ -102,7 +102,6 @@ def read_site(name: str, capabilities: Any, load: Any, weights: Any, *, trusted:
         raise ValueError("two devices have one name")  # no plan could be made of a mesh with such a site
     given = {key: value for key, value in asdict(convert(capabilities, _Capabilities)).items() if value is not None}
     drained, lossless = load.get("drained") is True, capabilities.get("encodes") is not True
-    given["older_workers"] = capabilities.get("layer_sizes") is not True
     if weights is not None:
         given["disk"] = _disk(rows, read_disk(weights), shares_spares=load.get("spares") is True)
     return Site(name, devices=devices, drained=drained, trusted=trusted, ggml_shards=True, lossless=lossless, **given)

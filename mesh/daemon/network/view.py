@@ -15,7 +15,6 @@ from typing import Any, Protocol
 
 import trio
 
-from mesh import compat
 from mesh.common.address import outbound_site
 from mesh.common.concurrency import first_of
 from mesh.common.memo import LastResult
@@ -46,7 +45,7 @@ from mesh.gossip.distances import COORDINATES, LINKS, read_coordinate
 from mesh.gossip.links import LinkReport, read
 from mesh.gossip.protocol.coordinates import Coordinate
 from mesh.gossip.protocol.rtt import Rtt
-from mesh.version import RELEASE_KEY, THIS_RELEASE, Release
+from mesh.version import RELEASE_KEY
 from topology.explain.eviction import RunningJob
 from topology.network.eligible import SiteLabels
 from topology.network.pair_report import NO_PATH, PairReport, pair_reports
@@ -401,20 +400,13 @@ class MeshView:
         """See `ClusterView.has_marks`."""
         return any(map(self.trusts, self.labels()))
 
-    def release(self, site: str) -> Release:
-        """The software release that a site runs, from gossip. A site that published none counts as 0.1.0."""
-        return THIS_RELEASE if site == self.site else Release.read(self._gossip.entry(site, RELEASE_KEY))
-
     def incompatible(self) -> dict[str, str]:
         """The sites that plans leave out because their release is incompatible, each with a message that says so."""
-        releases = compat.releases(self._gossip.entries(RELEASE_KEY), self._gossip.entries("load"))
-        return incompatible_sites(self.site, {**releases, self.site: THIS_RELEASE})
+        return incompatible_sites(self.site, self._gossip.entries(RELEASE_KEY))
 
     def incompatibility(self, site: str) -> str | None:
-        """The message of `incompatible` for one site, or None. It costs little while the site has told no release."""
-        entries = (self._gossip.entry(site, key) for key in (RELEASE_KEY, "load"))
-        has_told = compat.releases(*({} if entry is None else {site: entry} for entry in entries))
-        return self.incompatible().get(site) if has_told else None
+        """The message of `incompatible` for one site, or None."""
+        return incompatible_sites(self.site, {site: self._gossip.entry(site, RELEASE_KEY)}).get(site)
 
     def lent_bytes(self, site: str) -> Mapping[str, int] | None:
         """By device, the memory that a site publishes as free but has lent to tasks or to jobs' default KV caches.

@@ -30,7 +30,6 @@ from typing import Any, NamedTuple
 
 import trio
 
-from mesh import compat
 from mesh.common.fair_limiter import FairLimiter
 from mesh.daemon.jobs.drafts import Drafters
 from mesh.daemon.jobs.fetch import HubDownloads
@@ -578,7 +577,7 @@ class Registry:
 
         The user's unused jobs end as far as the quota requires it. Raises PlanError and QuotaExceeded.
         """
-        if index not in ("", *compat.plan_indices(plan)):
+        if index not in ("", plan.index):
             raise PlanError(f"the plan has changed, and its index is now {plan.index}: see `mesh plan`")
         needed_bytes = sum(plan.needed_bytes.values())
         others = [other for other in self._jobs_of(user) if other is not job]

@@ -27,7 +27,7 @@ from mesh.errors import AddressInUse, DeadlineExceeded, MeshError, RequestError
 from mesh.rpc.server_bridge import Bridge, Outlet
 from mesh.wire.errors import ending
 from mesh.wire.limits import MAX_REQUEST_BYTES, check_fields
-from mesh.wire.release import admitting
+from mesh.wire.release import admit
 
 #: A caller that neither reads nor answers for this long is gone, even if no reset says so (a cut cable, a stopped
 #: process). Its requests end, and its jobs' workers are no longer kept. 20 s is long enough for slow callers.
@@ -139,8 +139,8 @@ class AuthInterceptor:
     async def _pass(self, method: _Method, context: Any, serve: Callable[..., Awaitable[Any]]) -> Any:
         metadata = context.invocation_metadata()
         try:
-            with admitting(metadata):
-                caller = self._guard.admit(method.name, metadata)
+            admit(metadata)
+            caller = self._guard.admit(method.name, metadata)
             with self._slots.take(method.name, caller) as slot:
                 request = await _read(context, method.parse, slot, STRANGER_READ_S if caller is None else READ_S)
                 if caller is not None and method.name.startswith(PEER):

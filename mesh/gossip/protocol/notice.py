@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from mesh.common.codec import Malformed, decode_small, encode
 from mesh.gossip.protocol.sealing import Foreign
-from mesh.version import UNVERSIONED, Release
+from mesh.version import Release
 
 #: The value of the header's version byte that marks a notice.
 NOTICE_VERSION: Final = 0
@@ -46,7 +46,7 @@ class Notice(NamedTuple):
         except Malformed:
             return None
         release = Release.read({"version": version, "protocols": protocols})
-        return None if release is UNVERSIONED else cls(asks is True, release)
+        return None if release is None else cls(asks is True, release)
 
 
 class OtherVersion(Foreign):

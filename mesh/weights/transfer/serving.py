@@ -20,8 +20,8 @@ from typing import Protocol
 
 import trio
 
-from mesh.compat import former_manifest
 from mesh.errors import MeshError, ModelError, RequestError
+from mesh.models.blocks.former import former_manifest
 from mesh.models.blocks.have import BlockMap
 from mesh.models.blocks.manifest import BLOCK_BYTES, Manifest
 from mesh.models.files import file_in

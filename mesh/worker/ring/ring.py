@@ -24,7 +24,6 @@ from typing import Any, Final
 
 from mesh.errors import RequestError
 from mesh.protocol.assignment import Assignment
-from mesh.protocol.disk_tier import DISK_PROTOCOL
 from mesh.protocol.sequences import is_branch
 from mesh.protocol.worker import Emit, Epoch, FailureEvent, ProtocolError, ResumeRequest, TokenEvent, WorkerRequest
 from mesh.sampling import SamplingParams
@@ -75,7 +74,7 @@ def _row_bytes(a: Assignment, backend: Backend) -> int:
 
 def _disk_tier(a: Assignment, backend: Backend) -> DiskTier | None:
     """Return the scheduler's disk tier; None on a shard without a scheduler, and in a ring that cannot have one."""
-    if not (a.rank0 and a.first and a.cache.disk_tier and a.protocol >= DISK_PROTOCOL and backend.can_rewind):
+    if not (a.rank0 and a.first and a.cache.disk_tier and backend.can_rewind):
         return None
     snapshots = snapshots_of(backend)
     return DiskTier(None if snapshots is None else snapshots.restore_point, a.cache.fetch_bytes_per_row)

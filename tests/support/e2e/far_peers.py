@@ -4,7 +4,7 @@ import contextlib
 import itertools
 
 import mesh
-from simulations.drills.earlier import MixedFleet, earlier_command
+from simulations.drills.earlier import MixedFleet
 from simulations.processes import MESH, SiteSpec, wait_converged
 from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, device
 
@@ -20,15 +20,13 @@ def sites_with_folders(root):
 
 
 @contextlib.contextmanager
-def far_fleet(sites=SITES, *, earlier=(), rtt_ms=80.0, **settings):
-    """A converged fleet and a client of its site `a`. The sites named in `earlier` run the release before this one."""
+def far_fleet(sites=SITES, *, rtt_ms=80.0, **settings):
+    """A converged fleet and a client of its site `a`."""
     rtts_ms = dict.fromkeys(map(frozenset, itertools.combinations("abc", 2)), rtt_ms)
-    with earlier_command(None) if earlier else contextlib.nullcontext(MESH) as command:
-        fleet = MixedFleet(sites, command, rtts_ms=rtts_ms, settings=settings)
-        fleet.upgraded |= {site.name for site in sites} - set(earlier)
-        with fleet, mesh.connect(fleet.address("a"), token=fleet.token) as client:
-            wait_converged(fleet, "a", CONVERGE_TIMEOUT_S)
-            yield fleet, client
+    fleet = MixedFleet(sites, MESH, rtts_ms=rtts_ms, settings=settings)
+    with fleet, mesh.connect(fleet.address("a"), token=fleet.token) as client:
+        wait_converged(fleet, "a", CONVERGE_TIMEOUT_S)
+        yield fleet, client
 
 
 def served(client, path, **constraints):

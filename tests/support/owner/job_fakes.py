@@ -23,7 +23,6 @@ from mesh.daemon.owner.helpers import Helpers
 from mesh.errors import DeadlineExceeded, JobNotFound, MeshError, PeerUnreachable, RequestError
 from mesh.frontend.operations import HelperOperations
 from mesh.frontend.planning import LoadPlanner, MakePlan
-from mesh.version import THIS_RELEASE
 from mesh.wire.v1 import peer_pb2
 from topology.model import ModelSpec
 from topology.network.eligible import SiteLabels
@@ -69,7 +68,6 @@ class FakePeer:
         #: It has released what it ran of the job.
         self.vacant = False
         self.assigned: list[tuple[str, int, int]] = []
-        self.protocols: list[int] = []
         self.neighbours: list[tuple[int, str, str]] = []
         self.relayed: list[tuple[str, str]] = []
         self.relay_error = None
@@ -103,7 +101,6 @@ class FakePeer:
         self.prepared.append(request.epoch.counter)
         part = msgpack.unpackb(request.assignment)
         self.assigned.append((request.device, part["start"], part["end"]))
-        self.protocols.append(part.get("protocol"))
         return LoadedShard({"tcp": b"address"})
 
     async def connect(self, request):
@@ -291,10 +288,7 @@ class World:
         self.held = {}
         #: What sites lend, by device. Jobs take nothing by default at the others.
         self.lent = {}
-        #: The sites that run another release than this one.
-        self.releases = {}
         self.left_out = {}
-        self.is_private = False
         nursery.start_soon(self._heartbeats)
 
     def snapshot(self):
@@ -342,9 +336,6 @@ class World:
 
     def running(self):
         return self.held
-
-    def release(self, site):
-        return self.releases.get(site, THIS_RELEASE)
 
     def incompatible(self):
         return self.left_out
@@ -400,7 +391,7 @@ class World:
         await trio.sleep(0.01)
         if self.inspector_error:
             raise self.inspector_error
-        return ModelInfo(SPEC, self.tokenizer, frozenset({7}), is_private=self.is_private)
+        return ModelInfo(SPEC, self.tokenizer, frozenset({7}))
 
     async def _heartbeats(self):
         while True:

@@ -4,7 +4,6 @@ import random
 from itertools import pairwise
 
 from mesh.protocol.worker import FailureEvent
-from mesh.version import PROTOCOL
 from mesh.worker.ring.disk.store import EntryStore
 from tests.support.worker import ring_fakes
 from tests.support.worker.recurrent_fakes import total
@@ -29,7 +28,7 @@ def ring(folder, cuts, whole=None, *, sample=ring_fakes.argmax, sizes=None, **ch
         a = seat.a
         if whole is not None:
             a = whole.changed(stage=a.stage, stages=a.stages, vocabulary=whole.shard.vocabulary if a.last else (0, 0))
-        tier = {"disk_tier": True, "protocol": PROTOCOL, "fetch_bytes_per_row": 1e9}
+        tier = {"disk_tier": True, "fetch_bytes_per_row": 1e9}
         tier["prefix_folder"] = (str(folder / f"site{a.stage}.{a.rank}"), 0, DAY_S)
         seat.a = a.changed(start=spans[a.stage][0], end=spans[a.stage][1], **tier | changes)
     return cast

@@ -4,7 +4,6 @@ from dataclasses import replace
 
 from benchmarks.families.tiny_heads import PROMPT
 from mesh.protocol.sequences import is_branch
-from mesh.version import PROTOCOL
 from mesh.worker.loading import load_stage
 from mesh.worker.ring.head_drafter import HeadDrafter
 from mesh.worker.ring.sampling import sample
@@ -29,7 +28,7 @@ def ring_of(monkeypatch, parts):
     monkeypatch.setattr(ring_fakes.Seat, "_load", lambda self, a, former, progress: load_stage(a, former, progress))
     cast = ring_fakes.Cast([1] * len(parts), sample=sample)
     for seat, part in zip(cast.seats, parts, strict=True):
-        seat.a = replace(part, epoch=cast.epoch, protocol=PROTOCOL)
+        seat.a = replace(part, epoch=cast.epoch)
     cast.connect()
     return cast
 

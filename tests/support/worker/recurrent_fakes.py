@@ -7,7 +7,6 @@ from contextlib import contextmanager
 
 from mesh.errors import RequestError
 from mesh.protocol.worker import Shutdown
-from mesh.version import PROTOCOL
 from mesh.worker.ring.scheduling.chains import ChainSpeculation
 from mesh.worker.ring.scheduling.micro_batches import MicroBatches
 from tests.support.worker.ring_fakes import Cast, FakeBackend
@@ -69,11 +68,11 @@ def always_draft(monkeypatch):
     monkeypatch.setattr(MicroBatches, "_fits", 8)
 
 
-def connected(sizes, *, protocol=PROTOCOL, **changes):
+def connected(sizes, **changes):
     """A ring whose assignments have `changes`."""
     cast = Cast(sizes)
     for seat in cast.seats:
-        seat.a = seat.a.changed(protocol=protocol, **changes)
+        seat.a = seat.a.changed(**changes)
     cast.connect()
     return cast
 

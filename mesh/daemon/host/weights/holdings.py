@@ -81,7 +81,7 @@ def of_store(row: StoredModel) -> dict[str, Any]:
 
 
 def has_root(row: Mapping[str, Any], root: bytes) -> bool:
-    """Whether a row's model has this root hash, now or by its `mesh.compat.former_manifest`."""
+    """Whether a row's model has this root hash, now or by its `mesh.models.blocks.former.former_manifest`."""
     return bool(row["root"] == root or row.get("former_root") == root.hex())
 
 

@@ -29,7 +29,7 @@ import trio
 
 from mesh.common.codec import encode
 from mesh.daemon.jobs.deadlines import CONNECT_DEADLINE_S
-from mesh.daemon.jobs.peers import ClusterView, LoadedShard, load_shard, ring_protocol
+from mesh.daemon.jobs.peers import ClusterView, LoadedShard, load_shard
 from mesh.daemon.jobs.progress import LoadProgress, LoadStep, weight_sizes
 from mesh.daemon.owner.crashes import Crash
 from mesh.daemon.owner.deployment.detours import Move
@@ -40,7 +40,6 @@ from mesh.daemon.owner.deployment.routes import Route, Routes, carries
 from mesh.daemon.owner.ring_state import wire_epoch
 from mesh.errors import DeadlineExceeded, MeshError
 from mesh.protocol.assignment import Assignment, assignments
-from mesh.protocol.sequences import LASTING_PROTOCOL
 from mesh.weights.locate import shown
 from mesh.wire.v1 import peer_pb2
 from topology.model import PREFILL_CHUNK
@@ -255,8 +254,7 @@ async def _connect_shards(
     needed_positions = [len(text) * len(plan.stages) for text in texts.values()]
     cached_positions = sum(sum(request.starts) for request in resumed)
     ring.recovery_log.replays(needed_positions, cached_positions)
-    may_keep = ring_protocol(live.view, plan) >= LASTING_PROTOCOL
-    kept = prefixes(plan, cached, texts, spec.refused_counter) if may_keep else []
+    kept = prefixes(plan, cached, texts, spec.refused_counter)
     resumed += kept
     starts = live.begin_requests(keeps_prefixes=bool(kept))
 
@@ -287,12 +285,8 @@ def _ring_assignments(live: LiveEpoch, spec: EpochSpec, draft: Assignment | None
     plan = live.plan
     view = live.view
     constraints = ring.wanted
-    protocol = ring_protocol(view, plan)
     assigned = assignments(plan, job=ring.id, epoch=live.epoch, model=shown(ring.model), content=ring.content)
-    assigned = {
-        worker: replace(assignment, tells_held=constraints.mirror, protocol=protocol)
-        for worker, assignment in assigned.items()
-    }
+    assigned = {worker: replace(assignment, tells_held=constraints.mirror) for worker, assignment in assigned.items()}
     on_disk = disk_sites(plan.sites, constraints, ring.owner)
     for shard in plan.workers:
         assigned[shard.key] = assigned[shard.key].changed(disk_tier=shard.site in on_disk)

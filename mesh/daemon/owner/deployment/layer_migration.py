@@ -13,7 +13,7 @@ from dataclasses import replace
 
 import trio
 
-from mesh.daemon.jobs.peers import load_shard, ring_protocol, unheard
+from mesh.daemon.jobs.peers import load_shard, unheard
 from mesh.daemon.owner.deployment.deploy import ShardChannel, pack
 from mesh.daemon.owner.deployment.standbys import Standbys
 from mesh.daemon.owner.ring_state import wire_epoch
@@ -39,9 +39,8 @@ async def migrate_layers(present: Standbys, following: Plan, name: str = "growth
         assignments(each, job=ring.id, epoch=ring.epoch, model=shown(ring.model), content=ring.content)
         for each in (plan, following)
     )
-    protocol = min(ring_protocol(present.view, each) for each in (plan, following))  # workers talk to stages of both
     receivers = {
-        key: replace(part, memory_bytes=part.memory_bytes + _twice_bytes(plan, now[key], part), protocol=protocol)
+        key: replace(part, memory_bytes=part.memory_bytes + _twice_bytes(plan, now[key], part))
         for key, part in then.items()
         if key in now and _can_migrate(now[key], part)
     }

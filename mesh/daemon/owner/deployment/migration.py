@@ -25,7 +25,7 @@ from typing import Final, NamedTuple, cast
 import trio
 
 from mesh.common.concurrency import first_of
-from mesh.daemon.jobs.peers import ClusterView, ring_protocol
+from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.deployment.deploy import ShardChannel, shard_channels
 from mesh.daemon.owner.deployment.intermediate_plans import memory_freeing_step, partial_step
 from mesh.daemon.owner.deployment.layer_migration import inputs, migrate_layers, needs_inputs, tapped
@@ -34,7 +34,6 @@ from mesh.daemon.owner.deployment.standbys import Addresses, Standbys, spare
 from mesh.daemon.owner.requests.request import Request
 from mesh.errors import MeshError, WorkerError
 from mesh.protocol.assignment import assignments
-from mesh.protocol.sequences import LASTING_PROTOCOL
 from mesh.protocol.stage_changes import extends, lacking
 from topology import Plan
 from topology.plan import SLOT, Shard, Stage, Standby, device_of
@@ -147,21 +146,18 @@ def time_left_s(plan: Plan, requests: Collection[Request]) -> float:
     return prefill_s + max(each.max_tokens - len(each.tokens) for each in requests) * plan.predicted.token_ms / 1e3
 
 
-def feeds(plan: Plan, following: Plan, loaded: Collection[str], *, takes_any_shape: bool) -> dict[int, ShardChannel]:
+def feeds(plan: Plan, following: Plan, loaded: Collection[str]) -> dict[int, ShardChannel]:
     """The channel that brings each stage of `following` its inputs while the ring of `plan` serves, by stage. Pure.
 
-    Only stages whose workers are all newly `loaded` get one. Unless it `takes_any_shape`, a stage has to be one worker
-    with no less KV cache than the ring, and be fed by the ring itself: workers of earlier releases can do no more.
+    Only stages whose workers are all newly `loaded` get one.
     """
     found: dict[int, ShardChannel] = {}
-    has_room = following.context >= plan.context and following.concurrency >= plan.concurrency
     for number, stage in enumerate(following.stages):
-        is_simple = has_room and len(stage.workers) == 1
-        if not (all(shard.key in loaded for shard in stage.workers) and (takes_any_shape or is_simple)):
+        if not all(shard.key in loaded for shard in stage.workers):
             continue
         if (channel := tapped(plan, following, number, "previous")) is not None:
             found[number] = channel
-        elif takes_any_shape and number - 1 in found:
+        elif number - 1 in found:
             before = following.stages[number - 1].rank0
             found[number] = ShardChannel(before, stage.rank0, "shadow", "previous", connector_rank=number)
     return found
@@ -170,8 +166,7 @@ def feeds(plan: Plan, following: Plan, loaded: Collection[str], *, takes_any_sha
 async def _catch_up(present: Standbys, coming: Standbys, addresses: Addresses, loaded: Collection[str]) -> set[str]:
     """Let the newly `loaded` stages of the next ring mirror the present one. Returns rank 0 of each that caught up."""
     plan, following, view = present.plan, coming.plan, present.view
-    protocol = min(ring_protocol(view, each) for each in (plan, following))
-    channels = feeds(plan, following, loaded, takes_any_shape=protocol >= LASTING_PROTOCOL)
+    channels = feeds(plan, following, loaded)
     twins = {number for number in channels if _has_twin(following.stages[number], plan)}
     caught_up: set[str] = set()
 

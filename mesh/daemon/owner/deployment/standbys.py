@@ -18,7 +18,7 @@ from functools import partial
 import trio
 
 from mesh.daemon.jobs.deadlines import CONNECT_DEADLINE_S
-from mesh.daemon.jobs.peers import ClusterView, LoadedShard, load_shard, ring_protocol
+from mesh.daemon.jobs.peers import ClusterView, LoadedShard, load_shard
 from mesh.daemon.owner.crashes import Crash
 from mesh.daemon.owner.deployment.deploy import ShardChannel, WorkerLocation, both_ends, on_all, pack, shard_channels
 from mesh.daemon.owner.deployment.holdings import Holdings
@@ -148,9 +148,8 @@ class Standbys:
         parts = assignments(then, job=ring.id, epoch=ring.epoch, model=shown(ring.model), content=ring.content)
         part = replace(parts[standby.key], memory_bytes=standby.memory_bytes, tells_held=self._mirror)
         spare_bytes = max(part.spare_bytes, standby.spare_bytes)
-        protocol = ring_protocol(self.view, replace(self.plan, standbys=(*self.plan.standbys, standby)))
         has_disk_tier = bool(disk_sites([standby.site], ring.wanted, ring.owner))
-        part = part.changed(spare_bytes=spare_bytes, protocol=protocol, disk_tier=has_disk_tier)
+        part = part.changed(spare_bytes=spare_bytes, disk_tier=has_disk_tier)
         request = peer_pb2.PrepareRequest(
             job=ring.id, epoch=wire_epoch(ring.epoch), device=standby.device, assignment=pack(part)
         )

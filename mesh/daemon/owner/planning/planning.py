@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 
 import trio
 
-from mesh import compat
 from mesh.daemon.jobs.drafts import Drafters
 from mesh.daemon.jobs.ids import job_of_ring
 from mesh.daemon.jobs.memory import Claimant, Purpose, victims
@@ -259,8 +258,6 @@ class RingPlanner:
         self._preliminary = self._view.recent().preliminary
         snapshot = self._usable(avoid, taken).with_freed(held).with_freed(freed)
         snapshot = snapshot.without_groups() if terms.without_groups else snapshot
-        if unfit := self._unfit_for(info):
-            snapshot = snapshot.computing_at({site.name for site in snapshot.sites} - unfit)
         if present and not (ring.is_ready and len(present.standbys) >= constraints.standbys):
             snapshot = self._beside_rivals(snapshot)
         try:
@@ -277,16 +274,16 @@ class RingPlanner:
             # After the loss of a site many jobs plan at once. This one has waited for a minute, and goes on waiting.
             return await self._plan(info, avoid, taken, freed, terms)
         except TopologyError as error:
-            error.args = ("; ".join((str(error), *self._left_out(info))),)
+            error.args = ("; ".join((str(error), *self._left_out())),)
             raise
-        found = replace(found, why=(*found.why, *self._left_out(info)))
+        found = replace(found, why=(*found.why, *self._left_out()))
         if ring.job.plan is None and (former := self._aids.cached_plan(info)) is not None:
             found = former_if_alike(former, found, snapshot)
         found = self.sizing.sized(found, snapshot, at_least=context, draft_token_bytes=token_bytes(info), holds=holds)
         if ring.plan is None:
             return found
         found = in_place(found, ring.plan)
-        found = await self._spread(info, found, ring.plan, snapshot) if holds and not self._serving.ready else found
+        found = await self._spread(found, ring.plan, snapshot) if holds and not self._serving.ready else found
         return with_former_codes(found, ring.plan, snapshot) if self._serving.live and not constraints.codes else found
 
     def rival_fallbacks(self, *, ahead_of: bool | None = None) -> list[tuple[FallbackMemory, ...]]:
@@ -510,20 +507,10 @@ class RingPlanner:
         plan = self.sizing.sized(plan, snapshot, at_least=plan.context, draft_token_bytes=token_bytes(info), holds=True)
         return in_place(plan, own)
 
-    def _unfit_for(self, info: ModelInfo) -> set[str]:
-        """The sites that get no weights of a private model, and have none from before an upgrade."""
-        if not info.is_private:
-            return set()
-        snapshot, former = self._view.recent(), self._ring.plan or self._ring.job.plan
-        holders = withheld_sites(snapshot, info.spec.name, former.sites if former else ())
-        return compat.sharing_all_files(snapshot, self._view.release) - holders
-
-    def _left_out(self, info: ModelInfo) -> list[str]:
+    def _left_out(self) -> list[str]:
         """A line about each site and device that no plan of this job may use."""
         faulty = (f"{WARNING}{device} is left out: {why}" for device, why in sorted(self._ring.feedback.faulty.items()))
-        advice = "its release cannot keep the file private: upgrade it, or put the file into `model_stores`"
-        unfit = (f"{site} is left out: {advice}" for site in sorted(self._unfit_for(info)))
-        return [*left_out(self._view), *unfit, *faulty]
+        return [*left_out(self._view), *faulty]
 
     async def on_measured_links(self, info: ModelInfo, plan: Plan) -> Plan:
         """A job's first `plan`, or a new one if its encodings depend on links that had to be measured first."""
@@ -534,7 +521,7 @@ class RingPlanner:
                 plan = await self.following(info)
         return plan
 
-    async def _spread(self, info: ModelInfo, plain: Plan, former: Plan, snapshot: Snapshot) -> Plan:
+    async def _spread(self, plain: Plan, former: Plan, snapshot: Snapshot) -> Plan:
         """The plan after a loss that recomputes long texts soonest: `plain`, or one that spreads the lost layers."""
         ring, positions = self._ring, self._serving.positions
         if positions < PREFILL_TOKENS or self._trial is not None:
@@ -547,7 +534,7 @@ class RingPlanner:
             return plain
         if found is None:
             return plain
-        found = replace(found, why=(*found.why, *self._left_out(info)))
+        found = replace(found, why=(*found.why, *self._left_out()))
         return self.sizing.kept(found, snapshot) or plain
 
     async def _partition(

@@ -19,7 +19,7 @@ from typing import Any, Final
 import trio
 
 from mesh.daemon.jobs.model import ModelInfo
-from mesh.daemon.jobs.peers import ClusterView, ring_protocol
+from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.requests.adapters import chosen, with_scales
 from mesh.daemon.owner.requests.cache_keys import CacheKeys
@@ -44,7 +44,7 @@ from mesh.protocol.admission import admission_rank, expected_positions
 from mesh.protocol.disk_tier import MIN_DISK_TOKENS
 from mesh.protocol.job_states import JobState
 from mesh.protocol.options import NO_MAX_TOKENS
-from mesh.sampling import WINDOW_PROTOCOL, SamplingParams
+from mesh.sampling import SamplingParams
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 from topology import Plan
 
@@ -748,11 +748,11 @@ class RequestManager:
         return message
 
     def _with_window(self, sampling: bytes, window: int) -> bytes:
-        """Add the window of penalties. Workers of an earlier release would refuse it, and count the whole text."""
+        """Add the window of penalties."""
         params = SamplingParams.unpack(sampling)
         if not window:
             return replace(params, repetition_penalty=1.0, presence_penalty=0.0, frequency_penalty=0.0).pack()
-        if params.penalises and ring_protocol(self._view, self._plan) >= WINDOW_PROTOCOL:
+        if params.penalises:
             return replace(params, penalty_window=window).pack()
         return sampling
 

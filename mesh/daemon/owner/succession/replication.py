@@ -9,7 +9,6 @@ from typing import Final
 
 import trio
 
-from mesh import compat
 from mesh.daemon.jobs.appointments import Appointments
 from mesh.daemon.jobs.peers import ClusterView, unheard
 from mesh.daemon.owner.job import OwnedJob
@@ -19,7 +18,7 @@ from mesh.daemon.owner.succession.record import SuccessorCursor, pack_job
 from mesh.daemon.owner.workload import Workload
 from mesh.errors import JobNotFound, MeshError, NotAllowed
 from mesh.wire.v1 import peer_pb2
-from topology.placement import is_confined, needs_marks, to_leave
+from topology.placement import is_confined, to_leave
 
 logger = logging.getLogger(__name__)
 
@@ -99,10 +98,9 @@ class JobReplicator:
         if sites != self._seen:
             self._seen, self._appointed = sites, {}
         for job in filter(self._lacks_successors, jobs.values()):
-            able = snapshot
-            if needs_marks(job.wanted):
-                able = snapshot.without(compat.without_marks(snapshot, self._view.release))
-            wanted = successors(job.id, job.owner, job.wanted, able, sleeping=sleeping, present=job.successors.sites)
+            wanted = successors(
+                job.id, job.owner, job.wanted, snapshot, sleeping=sleeping, present=job.successors.sites
+            )
             if wanted != job.successors.sites:
                 job.successors.sites = wanted
                 job.notify()
