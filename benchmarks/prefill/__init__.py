@@ -1,1 +1,1 @@
-"""How a long prompt delays the tokens of other requests."""
+"""What the prefix cache on disk costs and saves."""

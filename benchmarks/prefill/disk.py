@@ -11,6 +11,8 @@ from __future__ import annotations
 import argparse
 import itertools
 import json
+import os
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -19,12 +21,18 @@ import mesh
 from benchmarks.command import command
 from benchmarks.compute.llama_cpp import DEFAULT_MODEL
 from benchmarks.jobs.linked_sites import DEVICE, TIMEOUT_S
-from benchmarks.prefill.alone import pin
 from mesh.cli.tables import table
 from mesh.protocol.disk_tier import MIN_DISK_TOKENS
 from simulations.processes import Fleet, SiteSpec, ending_on_signals, wait_converged
 
 SITES = "a", "b"
+
+
+def _pin(thread: int) -> None:
+    """Keep a thread on this process's last core."""
+    if sys.platform != "linux":
+        raise SystemExit("error: this benchmark needs Linux")
+    os.sched_setaffinity(thread, {max(os.sched_getaffinity(0))})
 
 
 def _prompt(length: int) -> list[int]:
@@ -63,7 +71,7 @@ def _writing(fleet: Fleet, model: Path, tokens: int) -> dict[str, float]:
             job.generate(prompt := _prompt(MIN_DISK_TOKENS)[::-1], max_tokens=1)
             worker = max(fleet.workers(site), key=lambda each: each.create_time())
             for thread in worker.threads():
-                pin(thread.id)
+                _pin(thread.id)
             began_s = sum(worker.cpu_times()[:2])
             job.generate(prompt, max_tokens=tokens, temperature=0, ignore_eos=True)
             return float(sum(worker.cpu_times()[:2]) - began_s)

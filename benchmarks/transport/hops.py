@@ -94,7 +94,7 @@ def measure(sites: Sites, case: RingCase) -> dict[str, float]:
             pipes.append(ours)
         addresses = [pipe.recv() for pipe in pipes]
         if case.relayed:
-            addresses = stack.enter_context(through_relay(sites, _STAGES, addresses))
+            addresses = stack.enter_context(_through_relay(sites, _STAGES, addresses))
         for stage, pipe in enumerate(pipes):
             pipe.send(addresses[(stage + 1) % _STAGES])
         upload = stack.enter_context(_upload(sites)) if case.beside else lambda: math.nan
@@ -158,7 +158,7 @@ def _inside[T](space: str, function: Callable[[], T]) -> T:
 
 
 @contextmanager
-def through_relay(sites: Sites, site: int, addresses: list[bytes]) -> Iterator[list[bytes]]:
+def _through_relay(sites: Sites, site: int, addresses: list[bytes]) -> Iterator[list[bytes]]:
     """Run a relay at a site, and yield the addresses through it."""
     arguments = [sys.executable, "-m", "transport.links.relay", json.dumps([host(site)]), "1e9"]
     with _inside(sites.spaces[site], lambda: subprocess.Popen(arguments, stdin=PIPE, stdout=PIPE, bufsize=0)) as relay:

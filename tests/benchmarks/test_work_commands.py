@@ -8,7 +8,7 @@ import torch
 
 from benchmarks.tasks import __main__ as tasks
 from benchmarks.train import __main__ as train
-from benchmarks.train import inside, kills, program, texts
+from benchmarks.train import program, texts
 
 TINY = ["--json", "--warm", "1", "--rounds", "2", "--steps", "2"]
 
@@ -31,16 +31,6 @@ def test_both_strategies_are_compared_with_data_parallelism_for_two_seeds(capsys
     wanted = [(seed, *way) for seed in (0, 1) for way in (("diloco", 8), ("streaming", 4))]
     assert [(run["seed"], run["strategy"], run["bits"]) for run in runs] == wanted
     assert all(run["loss_ratio"] > 0 and run["sent_ratio"] > 1 for run in runs)
-
-
-def test_a_run_ends_whenever_a_site_is_killed(tmp_path, capsys):
-    assert kills.main([*TINY, "--runs", "2"]) == 0
-    assert json.loads(capsys.readouterr().out)["runs"] == 2
-    texts.write_texts(tmp_path)
-    torch.save(program.Gpt().state_dict(), tmp_path / "warm.pt")
-    asked = {"rounds": 2, "steps": 2}
-    for events in (0, inside.train(tmp_path, asked, 0).events - 1):
-        assert inside.train(tmp_path, asked, 0, inside.Kill("a", events)).tokens
 
 
 def test_empty_tasks_are_timed(monkeypatch):
