@@ -25,7 +25,7 @@ import typer.main
 
 import topology.constraints
 from mesh.cli.app import application
-from mesh.cli.verbs import SECTIONS, SYNONYMS
+from mesh.cli.verbs import SECTIONS
 from mesh.config import PeerConfig
 from mesh.daemon.http.monitoring.metrics import Observer, build_registry
 from mesh.names.shapes import known_shapes
@@ -51,7 +51,7 @@ def commands() -> str:
         f"## {title}\n\n"
         + _table(
             ["command", "what it does", "options"],
-            (row for verb in verbs if verb not in SYNONYMS for row in _command(f"mesh {verb}", every[verb])),
+            (row for verb in verbs for row in _command(f"mesh {verb}", every[verb])),
         )
         for title, verbs in SECTIONS.items()
     )

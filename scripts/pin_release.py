@@ -1,7 +1,8 @@
 """Pins a release: `python scripts/pin_release.py COMMIT [PART ...]` writes `tests/releases/COMMIT/`.
 
 Each part is a program in `tests/support/releases/` that runs on the code of that commit and writes what the tests then
-hold every later release to. Default: all parts.
+hold later releases to. Default: all parts. What a release stored stays pinned for good. Its surface and its documents
+replace those of the release before, whose list of exceptions goes with them.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ ROOT = Path(__file__).resolve().parent.parent
 PINS = ROOT / "tests" / "releases"
 #: The file that each program's output goes to.
 PARTS = {"surface": "surface.txt", "documents": "documents.txt", "stored": "stored.json"}
+#: The files that only the last release has.
+LAST_ONLY = {"surface.txt", "documents.txt"}
 #: Of `make`; the model that the sites of `documents` serve borrows its tokenizer.
 TOKENIZER = ROOT / ".models" / "SmolLM2-135M-Instruct"
 
@@ -41,6 +44,10 @@ def pin(commit: str, parts: list[str]) -> None:
             written = subprocess.run(command, cwd=tree, env=env, check=True, stdout=subprocess.PIPE).stdout
             (folder / PARTS[part]).write_bytes(written)
             print(f"wrote {(folder / PARTS[part]).relative_to(ROOT)}")
+    for name in LAST_ONLY & {PARTS[part] for part in parts}:
+        for earlier in set(PINS.glob(f"*/{name}")) - {folder / name}:
+            earlier.unlink()
+            earlier.with_name("exceptions.txt").unlink(missing_ok=True)
 
 
 def _small_model(folder: Path) -> Path:

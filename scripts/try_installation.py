@@ -182,7 +182,7 @@ class Installation:
         self._kill("ams")
         self._kill("fra")
         self._start(sites)
-        _expect(self.run("mesh", "chat", LARGE, QUESTION, "--peer", sites["fra"], "--max-tokens", "12"))
+        _expect(self.run("mesh", "run", LARGE, QUESTION, "--peer", sites["fra"], "--max-tokens", "12"))
         print(self.run("mesh", "list", "--peer", sites["ams"]))
 
     def _start(self, sites: dict[str, str]) -> None:

@@ -243,11 +243,6 @@ class Constraints:
         return self.objective or LATENCIES[self.min_latency]
 
     @property
-    def wish(self) -> str:
-        """An alias of `effective_objective`, the objective by which plans are ranked, under its earlier name."""
-        return self.effective_objective
-
-    @property
     def backends(self) -> tuple[str, ...]:
         """The backends that the user allows; empty if the user did not restrict them."""
         return (self.backend,) if isinstance(self.backend, str) else self.backend or ()

@@ -164,11 +164,6 @@ class Stage:
         return self.shards[0]
 
     @property
-    def lead(self) -> Shard:
-        """An alias of `rank0`, the shard that talks to the neighbouring stages, under its earlier name."""
-        return self.rank0
-
-    @property
     def is_group(self) -> bool:
         """Whether the shards are a GPU group: like GPUs of one machine, which llama.cpp runs in one worker."""
         return self.rank0.group_size > 0

@@ -36,21 +36,6 @@ EXCLUSIVE_KINDS: Final = ("tpu",)
 _GRAPH_FORMAT: Final = "topology.files.graph"
 
 
-def _taking_pace[T](kind: type[T]) -> type[T]:
-    """Class decorator: make the constructor accept `pace` as an alias of `slowdown`.
-
-    The alias is not a field, because a field would appear in every document that peers exchange.
-    """
-    construct = kind.__init__
-
-    @wraps(construct)
-    def constructor(self: T, *args: Any, pace: float | None = None, **kwargs: Any) -> None:
-        construct(self, *args, **(kwargs if pace is None else {**kwargs, "slowdown": pace}))
-
-    kind.__init__ = constructor  # type: ignore[method-assign,assignment]
-    return kind
-
-
 @dataclass(frozen=True, slots=True)
 class Held:
     """Weights that a device has in memory or on disk.
@@ -112,7 +97,6 @@ class GpuGroup:
     takes_stages: bool = False
 
 
-@_taking_pace
 @dataclass(frozen=True, slots=True)
 class Device:
     """A CPU or accelerator with its memory and measured speed.
@@ -173,11 +157,6 @@ class Device:
     def exclusive(self) -> bool:
         """Whether only one process at a time can open the device, so that it takes one worker."""
         return self.kind in EXCLUSIVE_KINDS
-
-    @property
-    def pace(self) -> float:
-        """An alias of the device's `slowdown` factor, under its earlier name. The constructor accepts it too."""
-        return self.slowdown
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,7 +30,6 @@ __all__ = [
     "Channel",
     "ChannelBroken",
     "ChannelClosed",
-    "DeadlineExceeded",
     "Fabric",
     "FrameError",
     "Listener",
@@ -44,9 +43,6 @@ __all__ = [
     "open_fabric",
     "wait_any",
 ]
-
-#: The former name of `TransportTimeout`.
-DeadlineExceeded = TransportTimeout
 
 
 def available() -> tuple[str, ...]:

@@ -246,12 +246,11 @@ class Fabric(Protocol):
 
     name: str
 
-    def listen(self, place: BindAddress | str = ..., *, host: str | None = None) -> Listener:
+    def listen(self, place: BindAddress | str = ...) -> Listener:
         """Listen for pipes.
 
         Args:
             place: The address to bind. A bare host means any free port.
-            host: A bare host, in place of `place`.
 
         Returns:
             The listener, whose `address` the other end needs.

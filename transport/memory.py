@@ -186,7 +186,7 @@ class MemoryFabric:
         self._listeners: set[MemoryListener] = set()
         self._moved = False
 
-    def listen(self, place: BindAddress | str = LOOPBACK, *, host: str | None = None) -> MemoryListener:
+    def listen(self, place: BindAddress | str = LOOPBACK) -> MemoryListener:
         """Return a listener for pipes from within this process. The bind address `place` is ignored."""
         # All addresses are equally long, so a truncated one never names another listener.
         listener = MemoryListener(self, b"%s%012d" % (_PREFIX, next(_numbers)))

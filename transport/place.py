@@ -26,7 +26,7 @@ class BindAddress(NamedTuple):
 
     #: A numeric address of this machine.
     host: str = "127.0.0.1"
-    #: The advertised host, possibly a name; empty if it is the same as `host`. Earlier releases read it by this name.
+    #: The advertised host, possibly a name; empty if it is the same as `host`.
     told: str = ""
     first_port: int = 0
     last_port: int = 0
@@ -47,10 +47,9 @@ class BindAddress(NamedTuple):
 LOOPBACK: Final = BindAddress()
 
 
-def as_place(place: BindAddress | str, host: str | None = None) -> BindAddress:
-    """Normalise the arguments of `Fabric.listen` to a `BindAddress`. A bare host means any free port."""
-    named = place if host is None else host
-    return BindAddress(named) if isinstance(named, str) else named
+def as_place(place: BindAddress | str) -> BindAddress:
+    """Normalise the argument of `Fabric.listen` to a `BindAddress`. A bare host means any free port."""
+    return BindAddress(place) if isinstance(place, str) else place
 
 
 def listening(place: BindAddress) -> socket.socket:

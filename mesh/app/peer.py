@@ -412,7 +412,6 @@ class Peer:
                     "notices": [list(notice) for notice in local.notices],
                     "free_bytes": free[local.device.name],
                     "slowdown": slowdowns.get(local.device.name, 1.0),
-                    "pace": slowdowns.get(local.device.name, 1.0),  # its earlier name
                 }
                 for local in self._service.load.devices
             ],

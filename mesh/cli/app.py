@@ -62,7 +62,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     argv[0] = ALIASES.get(argv[0], argv[0])
     # As in ollama, `--think` takes a value only after "=". typer has no such options.
     options_end = argv.index("--") if "--" in argv else len(argv)
-    if argv[0] in ("run", "chat"):
+    if argv[0] == "run":
         argv[:options_end] = ["--think=true" if word == "--think" else word for word in argv[:options_end]]
     REPORTER.configure(argv)
     write_anything()

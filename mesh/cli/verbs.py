@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable
 from importlib import import_module
 from typing import Any, Final, cast
 
@@ -17,11 +15,10 @@ Place = str
 
 
 class VerbGroup(dict[str, Place]):
-    """A subcommand with its own subcommands. `alone` runs when none of them is given; the default is the help."""
+    """A subcommand with its own subcommands."""
 
-    def __init__(self, about: str, alone: Place = "", /, **places: Place) -> None:
+    def __init__(self, about: str, /, **places: Place) -> None:
         super().__init__(places)
-        self.alone = alone
         self.about = about
 
 
@@ -34,18 +31,11 @@ SECTIONS: Final[dict[str, dict[str, Place | VerbGroup]]] = {
         "up": "site.up:up",
     },
     "Models": {
-        "chat": "models.chat:chat",
         "serve": "models.chat:serve",
         "submit": "models.jobs:submit",
         "generate": "models.jobs:generate",
         "explain": "models.explain:explain",
         "verify": "models.verify:verify",
-        "jobs": VerbGroup(
-            "List jobs, or show one with its recoveries: the same as ps and explain.",
-            "models.jobs:all_jobs",
-            list="models.jobs:ps",
-            show="models.explain:explain",
-        ),
         "cancel": "models.jobs:cancel",
         "pull": "models.pull:pull",
         "rm": "models.library:remove",
@@ -127,8 +117,6 @@ SECTIONS: Final[dict[str, dict[str, Place | VerbGroup]]] = {
 
 #: Other spellings of verbs, as in ollama and docker.
 ALIASES: Final = {"ls": "list", "remove": "rm", "version": "--version"}
-#: Verbs that `mesh --help` leaves out, because `run` and `ps` do their everyday work.
-SYNONYMS: Final = frozenset({"chat", "jobs"})
 #: What to type in place of the verbs of other tools.
 HINTS: Final = {
     "show": "`mesh plan MODEL` shows where a model would run, and `mesh explain JOB` how one is served",
@@ -148,7 +136,7 @@ class Sections(TyperGroup):
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Write the command list of `mesh --help`, grouped into titled sections. Called by click."""
         for title, verbs in SECTIONS.items():
-            commands = ((verb, self.get_command(ctx, verb)) for verb in verbs if verb not in SYNONYMS)
+            commands = ((verb, self.get_command(ctx, verb)) for verb in verbs)
             lines = [(verb, command.get_short_help_str(90)) for verb, command in commands if command is not None]
             with formatter.section(title):
                 formatter.write_dl(lines)
@@ -159,42 +147,16 @@ def add_verbs(app: typer.Typer, wanted: str) -> None:
     every = {verb: place for verbs in SECTIONS.values() for verb, place in verbs.items()}
     for verb, place in {wanted: every[wanted]}.items() if wanted in every else every.items():
         if isinstance(place, VerbGroup):
-            group = typer.Typer(name=verb, help=place.about, no_args_is_help=not place.alone, rich_markup_mode=None)
-            if place.alone:
-                module, _, function = place.alone.partition(":")
-                alone = getattr(import_module(f"mesh.cli.{module}"), function)
-                group.callback(invoke_without_command=True)(_unless_followed(alone))
+            group = typer.Typer(name=verb, help=place.about, no_args_is_help=True, rich_markup_mode=None)
             for name, within in place.items():
-                _add(group, name, within, verb)
+                _add(group, name, within)
             app.add_typer(group)
         else:
             _add(app, verb, place)
 
 
-def _unless_followed(command: Callable[..., None]) -> Callable[..., None]:
-    """Wrap `command` as a group's callback that runs only if no subcommand follows; typer calls it in both cases.
-
-    `command` takes the `context` as its first argument.
-    """
-
-    @functools.wraps(command)
-    def run(context: typer.Context, **options: Any) -> None:
-        if context.invoked_subcommand is None:
-            guarded(command)(context, **options)
-        elif any(options.values()):
-            context.fail(f"give the options after `{context.invoked_subcommand}`")
-
-    return run
-
-
-def _add(app: typer.Typer, verb: str, place: Place, group: str = "") -> None:
+def _add(app: typer.Typer, verb: str, place: Place) -> None:
     module, _, function = place.partition(":")
     found = import_module(f"mesh.cli.{module}")
     settings = cast("dict[str, Any]", getattr(found, "SETTINGS", {}))
-    command = getattr(found, function)
-    if group:  # a command that also exists at the top level shows its example under the group's name
-        settings = {
-            "help": command.__doc__.replace(f"Example: mesh {function} ", f"Example: mesh {group} {verb} "),
-            **settings,
-        }
-    app.command(verb, **settings)(guarded(command))
+    app.command(verb, **settings)(guarded(getattr(found, function)))

@@ -119,8 +119,6 @@ class ClusterIdentity(TypedDict):
     cluster: str
     #: The version of the keys that encrypt gossip.
     keyring: int
-    #: The former name of `keyring`.
-    ring: int
     #: The version of the cluster document.
     document: int
     #: Whether this peer has the certificate authority.
@@ -243,8 +241,6 @@ class OwnDevice(DeviceDict):
 
     #: What its operator should know. Each notice has its subject, the finding and the advice.
     notices: list[list[str]]
-    #: The former name of `slowdown`.
-    pace: float
 
 
 class OwnModel(TypedDict):

@@ -191,7 +191,3 @@ _BOUNDS: Final[dict[str, tuple[Any, float, float]]] = {
     "context": (int, 2, 1 << 24),
     "learning_rate": (_NUMBER, 0, 10),
 }
-
-
-#: Its name in 0.1.0.
-Options = TrainingOptions

@@ -82,12 +82,11 @@ def test_a_message_may_come_through_a_pipe(peer, capsys, monkeypatch):
     assert len(peer.jobs) == 1 and "there is no message" in capsys.readouterr().err
 
 
-def test_chat_takes_the_only_job_and_begins_none(peer, capsys):
-    assert main(["chat"]) == 3
-    assert main(["chat", "", "Hello"]) == 7
+def test_generate_takes_the_only_job_and_begins_none(peer, capsys):
+    assert main(["generate", "", "Hello"]) == 7
     assert "start one with `mesh run MODEL`" in capsys.readouterr().err
     main(["submit", "org/model"])
-    assert main(["chat", "", "Hello"]) == main(["chat", "model", "Hello"]) == 0
+    assert main(["generate", "", "Hello"]) == main(["generate", "model", "Hello"]) == 0
     assert len(peer.generated) == 2 and peer.jobs["job-1"].state == "ready"
 
 
@@ -96,7 +95,7 @@ def converse(spawn, peer, *lines):
     main(["submit", "org/model"])
     ours, theirs = pty.openpty()
     process = spawn(
-        [*MESH, "chat"], stdin=theirs, stdout=theirs, stderr=subprocess.PIPE, env={**os.environ, "TERM": "dumb"}
+        [*MESH, "run", "job-1"], stdin=theirs, stdout=theirs, stderr=subprocess.PIPE, env={**os.environ, "TERM": "dumb"}
     )
     os.close(theirs)
     deadline = time.monotonic() + 60

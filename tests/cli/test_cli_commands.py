@@ -170,7 +170,7 @@ def test_a_job_is_called_by_its_models_name_while_that_says_which(run, peer):
     assert (code, out) == (3, "") and "several jobs are called 'model'" in err and "job-2 (org/model, ready)" in err
     run("cancel", "job-1")
     assert run("cancel", "model") == run("stop", "model") == (0, "", "job job-2 is cancelled\n")
-    for command in (("chat", "model", "Hi"), ("generate", "model", "The"), ("verify", "model")):
+    for command in (("generate", "model", "The"), ("verify", "model")):
         assert run(*command) == (9, "", "error: model is not served any more: `mesh run org/model` loads it\n")
 
 
@@ -276,12 +276,6 @@ def test_explain_says_what_happens_and_what_to_do(run, monkeypatch):
     run("submit", "bad/worker")
     document = json.loads(run("explain", "job-2", "--json")[1])
     assert document["happening"] == "cpu:0 ran out of memory" and "mesh logs" in document["next"]
-
-
-def test_jobs_are_listed_and_shown_as_by_ps_and_explain(run):
-    run("submit", "org/model")
-    assert run("jobs", "list") == run("ps")
-    assert run("jobs", "show", "job-1") == run("explain", "job-1")
 
 
 def test_a_plan_has_an_index_that_tells_whether_it_changed(run, peer, monkeypatch):
@@ -421,14 +415,6 @@ def test_a_variable_that_nothing_reads_gets_a_warning(run, monkeypatch):
     ]
     assert [list(json.loads(line)) for line in run("status", "--json")[2].splitlines()] == [["warning"]] * 2
     assert json.loads(run("cancel", "nothing", "--json")[2])["error"] == "job-not-found"
-
-
-def test_jobs_without_a_verb_lists_every_job_and_as_json_a_list(run, peer):
-    run("submit", "toy")
-    run("cancel", "job-1")
-    assert run("jobs", "--peer", peer.address)[:2] == run("ps", "--all")[:2]
-    assert json.loads(run("jobs", "--json")[1]) == json.loads(run("ps", "--all", "--json")[1])["jobs"] != []
-    assert run("jobs", "--json", "list")[:2] == (2, "")
 
 
 @pytest.mark.parametrize("keep", [False, True])

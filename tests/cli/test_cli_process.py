@@ -30,12 +30,12 @@ def test_help_needs_no_network_library():
         assert f"\n  {verb} " in done.stdout
 
 
-def test_help_begins_with_five_commands_and_hides_synonyms(capsys):
+def test_help_begins_with_five_commands(capsys):
     assert main(["help"]) == 0
     text = capsys.readouterr().out
     first = text.partition("Start here:\n")[2].partition("\n\n")[0]
     assert [line.split()[0] for line in first.splitlines() if line[2] != " "] == ["run", "list", "ps", "stop", "up"]
-    assert "\n  jobs " not in text and main(["help", "jobs"]) == main(["version"]) == 0
+    assert main(["help", "ps"]) == main(["version"]) == 0
 
 
 @pytest.mark.parametrize(("verb", "hint"), [("show", "mesh plan MODEL"), ("start", "mesh up")])

@@ -94,7 +94,7 @@ def test_no_name_and_no_unloading_takes_a_private_model_to_the_hub(fleet, models
     job = live_jobs(fleet)[0].id
     assert post(fleet, "kim", model="notes", keep_alive="1m").json()["done_reason"] == "load"
     for name in ("notes", "./notes.gguf", "twin", "./twin.gguf", "../copy.gguf"):
-        for words in (["run"], ["chat"], ["generate"], ["generate", "--model"]):
+        for words in (["run"], ["generate"], ["generate", "--model"]):
             assert command(*words, name, "hi") == 0 and is_only_at_home(), (words, name)
     assert command("run", "./twin.gguf", "hi", "-c", "max_sites=1") != 0
     assert f"mesh stop {job}" in capsys.readouterr().err

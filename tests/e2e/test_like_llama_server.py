@@ -230,7 +230,7 @@ def test_a_served_adapter_is_chosen_in_embeddings_and_commands_and_not_shared_on
         until(lambda: any(each.id == job.id and each.state == "ready" for each in hub.jobs()))
         assert vector(model=job.id, lora=[{"id": 0}]) == vector(model="bard") != vector(model=job.id)
         plain, adapted = (job.generate(tiny_files.chat("Hi"), max_tokens=8, lora=each).text for each in ([], "bard"))
-        for command in (["run"], ["chat"], ["generate", "--chat"]):
+        for command in (["run"], ["generate", "--chat"]):
             assert main([*command, "bard", "Hi", "--max-tokens", "8", "--peer", fleet.address("hub")]) == 0
             assert capsys.readouterr().out == f"{adapted}\n" != f"{plain}\n"
         assert not any("bard" in each.model for each in hub.jobs())

@@ -81,8 +81,7 @@ def test_a_request_is_enough(tmp_path, monkeypatch, capsys):
             monkeypatch.setenv("MESH_PEER", fleet.address("hub"))
             assert main(["pull", NAME]) == 0 and "kim and needs no pull" in capsys.readouterr().err
             assert [main(["generate", name, "123"]) for name in (row["jobs"][0]["id"], "smollm2:360m")] == [9, 7]
-            for command in ("generate", "chat"):
-                assert main([command, NAME, "123", "--max-tokens", "1"]) == 0
+            assert main(["generate", NAME, "123", "--max-tokens", "1"]) == 0
             assert 0 < (client.ps().models[0].expires_at - datetime.now(UTC)).total_seconds() <= 300
             assert main(["stop", NAME]) == 0
 

@@ -108,7 +108,7 @@ def test_a_model_that_fails_to_load_is_shown_with_the_reason(fleet, tabs, run, g
     with closed(gates / "fail"), pytest.raises(mesh.MeshError, match="damaged"):
         fleet.client.submit(tiny_gguf, name="bad").wait(READY_TIMEOUT_S)
     (job,) = fleet.client.jobs()
-    assert job.condition == "failed" and "failed" in line_of(job.id, run("hub", "jobs"))
+    assert job.condition == "failed" and "failed" in line_of(job.id, run("hub", "ps", "--all"))
     tabs["hub"].show("Models")
     expect(tabs["hub"].view.locator(".job", has_text="damaged").locator(".state")).to_have_text("failed")
 
@@ -145,6 +145,6 @@ def test_a_model_has_one_state_in_all_views_from_its_submission_to_its_end(
         threads.submit(job.generate, "hi")
         assert_all_say(fleet, tabs, run, "ada", "waking")
         job.cancel()
-    assert job.refresh().condition == "cancelled" and "cancelled" in line_of(job.id, run("hub", "jobs"))
+    assert job.refresh().condition == "cancelled" and "cancelled" in line_of(job.id, run("hub", "ps", "--all"))
     tabs["hub"].show("Models")
     expect(tabs["hub"].view.locator(".former p", has_text=job.id).locator(".state")).to_have_text("cancelled")

@@ -1,24 +1,47 @@
-"""A program written against a release keeps working: nothing of its public surface is removed or changed."""
+"""No public name of the last release goes or changes by accident, and the changelog names each one that goes."""
 
-from pathlib import Path
+import re
 
 import pytest
 
+from tests.support.paths import ROOT
 from tests.support.releases import surface
 
-PINS = Path(__file__).parent
-RELEASES = sorted(path.parent.name for path in PINS.glob("*/surface.txt"))
+(PIN,) = (ROOT / "tests" / "releases").glob("*/surface.txt")
+LISTED = surface.exceptions(PIN.parent)
 
 
-@pytest.fixture(scope="module")
-def today():
-    return surface.read()
+def test_the_surface_differs_from_the_last_release_only_as_listed():
+    found = surface.breaks(surface.loads(PIN.read_text()), surface.read())
+    assert set(found) == {line for line in LISTED if not line.startswith(("json ", "route "))}
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_the_surface_of_a_release_is_kept(release, today):
-    pinned = surface.loads((PINS / release / "surface.txt").read_text())
-    assert [line for line in surface.breaks(pinned, today) if line not in surface.exceptions(PINS / release)] == []
+def test_the_changelog_names_each_removed_name_beside_the_one_to_use():
+    newest = (ROOT / "CHANGELOG.md").read_text().split("\n## ")[1]
+    table = newest.partition("\n### Removed\n")[2].partition("\n### ")[0]
+    first_cells = " ".join(re.findall(r"^\| (.+) \| \S.* \|$", table, re.MULTILINE))
+    named = set(re.findall(r"[\w-]+", " ".join(re.findall(r"`(.+?)`", first_cells))))
+    assert [line for line in LISTED if surface.removed_name(line) not in (None, *named)] == []
+
+
+@pytest.mark.parametrize(
+    ("line", "name"),
+    [
+        ("python topology.Stage: lead is gone", "lead"),
+        ("python topology.Stage.lead(): gone", "lead"),
+        ("command mesh jobs: gone", "jobs"),
+        ("command mesh run: --keep is gone", "--keep"),
+        ("command mesh run: --timeout.default is gone", None),
+        ("configuration keys: clip=1.0 is clip=0.0", None),
+    ],
+)
+def test_a_removal_has_a_name_and_a_change_has_none(line, name):
+    assert surface.removed_name(line) == name
+
+
+def test_the_parts_of_what_is_gone_get_no_lines():
+    pinned = surface.loads("a\na.B\na.B()\nab\nc\nc d")
+    assert surface.breaks(pinned, surface.loads("c")) == ["a: gone", "ab: gone", "c d: gone"]
 
 
 @pytest.mark.parametrize(

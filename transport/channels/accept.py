@@ -35,7 +35,6 @@ class Acceptor:
         fabric: This end's fabric.
         listener: A listener of that fabric.
         stall_timeout_s: How many seconds a new pipe may wait for an `expect` that matches it.
-        patience_s: The former name of `stall_timeout_s`.
         clock: A monotonic clock in nanoseconds, which tests replace.
         entropy: A source of random bytes, which tests replace.
     """
@@ -46,13 +45,12 @@ class Acceptor:
         listener: Listener,
         *,
         stall_timeout_s: float = STRANGER_S,
-        patience_s: float | None = None,
         clock: Clock = time.monotonic_ns,
         entropy: Entropy = os.urandom,
     ) -> None:
         self.fabric = fabric
         self.listener = listener
-        self._stall_timeout_ns = round((stall_timeout_s if patience_s is None else patience_s) * 1e9)
+        self._stall_timeout_ns = round(stall_timeout_s * 1e9)
         self._clock = clock
         self._entropy = entropy
         self._expected: dict[bytes, _Expected] = {}
@@ -73,7 +71,6 @@ class Acceptor:
         delay_s: float = 0.0,
         silence_s: float | None = None,
         stall_timeout_s: float = STALL_TIMEOUT_S,
-        patience_s: float | None = None,
     ) -> None:
         """Admit one channel.
 
@@ -85,9 +82,7 @@ class Acceptor:
             delay_s: An emulated delay of incoming messages, as for `connect_channel`.
             silence_s: The heartbeat timeout, as for `connect_channel`.
             stall_timeout_s: When a transfer counts as stalled, as for `connect_channel`.
-            patience_s: The former name of `stall_timeout_s`.
         """
-        stall_timeout_s = stall_timeout_s if patience_s is None else patience_s
         self._expected[hello] = _Expected(name, key, seal, delay_s, silence_s, stall_timeout_s)
 
     def forget(self, hello: bytes) -> None:

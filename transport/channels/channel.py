@@ -48,7 +48,6 @@ class Channel:
         delay_s: An emulated delay of incoming messages, as for `connect_channel`.
         silence_s: The heartbeat timeout, as for `connect_channel`.
         stall_timeout_s: When a transfer counts as stalled, as for `connect_channel`.
-        patience_s: The former name of `stall_timeout_s`.
         sealed: Whether frames are encrypted.
         clock: A monotonic clock in nanoseconds, which tests replace.
     """
@@ -63,7 +62,6 @@ class Channel:
         delay_s: float = 0.0,
         silence_s: float | None = None,
         stall_timeout_s: float = STALL_TIMEOUT_S,
-        patience_s: float | None = None,
         sealed: bool = False,
         clock: Clock = time.monotonic_ns,
     ) -> None:
@@ -81,7 +79,7 @@ class Channel:
         self._clock = clock
         self._began_ns = clock()
         self._heartbeats = None if silence_s is None else Heartbeats(round(silence_s * 1e9), self._began_ns)
-        self._stalls = Stalls(pipe, stall_timeout_s if patience_s is None else patience_s, self._began_ns)
+        self._stalls = Stalls(pipe, stall_timeout_s, self._began_ns)
         self._taken = 0
         self._out = ChannelSender(fabric, pipe, name=name, sealed=sealed, clock=clock, heartbeats=self._heartbeats)
         self._devices = DevicePayloads(pipe, self._out, sealed=sealed)

@@ -25,7 +25,6 @@ def connect_channel(
     delay_s: float = 0.0,
     silence_s: float | None = None,
     stall_timeout_s: float = STALL_TIMEOUT_S,
-    patience_s: float | None = None,
     clock: Clock = time.monotonic_ns,
     entropy: Entropy = os.urandom,
 ) -> Channel:
@@ -43,7 +42,6 @@ def connect_channel(
             while this end polls. Leave it at None if the neighbour may compute for long.
         stall_timeout_s: How many seconds a transfer in either direction may take, on top of its time on the wire,
             before it counts as stalled.
-        patience_s: The former name of `stall_timeout_s`.
         clock: A monotonic clock in nanoseconds, which tests replace.
         entropy: A source of random bytes, which tests replace.
 
@@ -86,7 +84,6 @@ def connect_channel(
         delay_s=delay_s,
         silence_s=silence_s,
         stall_timeout_s=stall_timeout_s,
-        patience_s=patience_s,
         sealed=key is not None and seal,
         clock=clock,
     )

@@ -202,9 +202,9 @@ class TcpFabric:
         self._expiry = 0.0
         self._closed = False
 
-    def listen(self, place: BindAddress | str = LOOPBACK, *, host: str | None = None) -> TcpListener:
+    def listen(self, place: BindAddress | str = LOOPBACK) -> TcpListener:
         """Listen at `place`. Raises AddressError if the host is not this machine's, or no port of the range is free."""
-        place = as_place(place, host)
+        place = as_place(place)
         sock = listening(place)
         sock.setblocking(False)
         unpaced(sock)

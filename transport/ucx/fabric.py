@@ -164,12 +164,12 @@ class UcxFabric:
         self._vain = 0
         self._expiry = 0.0
 
-    def listen(self, place: BindAddress | str = LOOPBACK, *, host: str | None = None) -> UcxListener:
+    def listen(self, place: BindAddress | str = LOOPBACK) -> UcxListener:
         """Listen for pipes. The first call fixes the network device (the one with the host's address) and the ports.
 
         Raises TransportError if UCX finds no usable transport.
         """
-        self._start(as_place(place, host))
+        self._start(as_place(place))
         return UcxListener(self)
 
     def connect(self, address: bytes) -> UcxPipe:

@@ -129,7 +129,6 @@ def _report(state: identity_pb2.ClusterState, json: bool) -> None:
             {
                 "version": state.version,
                 "keyring_version": state.keyring_version,
-                "ring_version": state.keyring_version,  # the former name of `keyring_version`
                 "revoked_sites": list(state.revoked_sites),
             }
         )

@@ -17,7 +17,6 @@ from mesh.cli.interrupt import INTERRUPT
 from mesh.cli.models.chat_hold import ChatHold
 from mesh.cli.models.jobs import Timeout, note_cut, note_resolved, prompt_from
 from mesh.cli.models.modelfile import modelfile_options
-from mesh.cli.models.on_request import hold_named
 from mesh.cli.models.plan import ConstraintsOption, Model, Strategy
 from mesh.cli.models.timings import Timings, show_timings
 from mesh.cli.pauses import reporting_pauses
@@ -177,38 +176,6 @@ def run(
         )
         try:
             _talk(job, question, system, options, hold if keep_alive else None)
-        finally:
-            hold.release()
-
-
-def chat(
-    command: typer.Context,
-    job: Annotated[
-        str, typer.Argument(metavar="JOB", help="A job's id or its model's name [default: the only job].")
-    ] = "",
-    message: Message = None,
-    *,
-    system: System = "",
-    max_tokens: MaxTokens = None,
-    temperature: Temperature = 0.0,
-    think: Think = None,
-    timings: Timings = False,
-    peer: Peer = None,
-    debug: Debug = False,
-) -> None:
-    """Chat with a model that is served, or that a site holds.
-
-    Example: mesh chat smollm2:135m "Why is the sky blue?"
-    """
-    from mesh.client.blocking import Mesh
-
-    question = _single_message(message)
-    options = {"max_tokens": max_tokens, "temperature": temperature, "timings": timings, "think": thinking(think)}
-    with Mesh(peer) as mesh:
-        options |= modelfile_options(mesh, job, command)
-        hold, choice = hold_named(mesh, job)
-        try:
-            _talk(hold.job(), question, system, {**options, **choice}, hold)
         finally:
             hold.release()
 

@@ -13,7 +13,7 @@ from mesh.cli.answer import Watch, answer
 from mesh.cli.frame import Debug, Json, Peer, note, print_json, printable
 from mesh.cli.interrupt import INTERRUPT
 from mesh.cli.models.modelfile import modelfile_options
-from mesh.cli.models.on_request import hold_named
+from mesh.cli.models.on_request import named_job
 from mesh.cli.models.plan import ConstraintsOption, Model, Strategy
 from mesh.cli.models.timings import Timings, show_timings
 from mesh.cli.pauses import reporting_pauses
@@ -166,11 +166,8 @@ def generate(
     with Mesh(peer) as mesh:
         options.update(modelfile_options(mesh, job if model is None else model, command))
         if model is None:
-            hold, choice = hold_named(mesh, job, timeout_s)
-            try:
-                _generate(hold.job(), chat_or_text, {**options, **choice}, json=json)
-            finally:
-                hold.release()
+            with named_job(mesh, job, timeout_s) as (named, choice):
+                _generate(named, chat_or_text, {**options, **choice}, json=json)
             return
         constraints = parse(constraint or [])
         wants_own = keep or strategy != "auto" or bool(constraints)
@@ -229,17 +226,6 @@ def ps(
         return [_with_progress(mesh, job) for job in mesh.jobs()]
 
     answer(peer, ask, show, document, json=json, watch=watch)
-
-
-def all_jobs(context: typer.Context, *, peer: Peer = None, json: Json = False, debug: Debug = False) -> None:
-    """`mesh jobs` without a verb: as `mesh ps --all`, but its JSON is a bare list."""
-    from mesh.client.blocking import Mesh
-
-    if not json:
-        ps(ended=True, peer=peer)
-        return
-    with Mesh(peer) as mesh:
-        print_json([job.to_dict() for job in mesh.jobs()])
 
 
 def cancel(job: JobArgument, *, peer: Peer = None, json: Json = False, debug: Debug = False) -> None:

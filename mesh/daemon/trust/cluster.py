@@ -179,7 +179,6 @@ class Cluster:
         return {
             "cluster": self.identity.cluster,
             "keyring": self.identity.keyring.version,
-            "ring": self.identity.keyring.version,  # its earlier name
             "document": document.version,
             "authority": self.authority is not None,
             "issuer": document.issuer,

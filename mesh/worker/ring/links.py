@@ -64,9 +64,9 @@ class GuardedFabric:
         self.wake = inner.wake
         self.close = inner.close
 
-    def listen(self, place: BindAddress | str = LOOPBACK, *, host: str | None = None) -> Listener:
+    def listen(self, place: BindAddress | str = LOOPBACK) -> Listener:
         """Listen on the wrapped fabric."""
-        return self.inner.listen(place, host=host)
+        return self.inner.listen(place)
 
     def connect(self, address: bytes) -> Pipe:
         """Connect through the wrapped fabric."""

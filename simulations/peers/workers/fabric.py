@@ -188,7 +188,7 @@ class VirtualFabric:
         self.backlog: deque[VirtualPipe] = deque()
         self._listeners = listeners
 
-    def listen(self, place: BindAddress | str = LOOPBACK, *, host: str | None = None) -> VirtualFabric:
+    def listen(self, place: BindAddress | str = LOOPBACK) -> VirtualFabric:
         """Start accepting pipes at this fabric's own address, and return the fabric as the listener."""
         self._listeners[self.address] = self
         return self

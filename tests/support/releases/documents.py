@@ -1,7 +1,7 @@
 """Runs two sites of a release and prints the keys and types of the JSON that its commands and routes answer with.
 
-The lines are those of `surface.py`. `scripts/pin_release.py` runs this file on the code of earlier releases, so it uses
-only their command line. The argument is the folder of a small model.
+The lines are those of `surface.py`. `scripts/pin_release.py` runs this file on the code of a release, so it uses only
+its command line. The argument is the folder of a small model.
 """
 
 import contextlib
@@ -129,11 +129,8 @@ class Tour:
         self.ask("cluster create", "lab", "--site", "a", "--data-dir", self.folder / "a")
         self.up("a", self.peers[0], "--http", self.http)
         invitation = self.ask("invite")["invitation"]
-        if "doctor" in self.commands:  # the first release took the invitation itself, and served HTTP only if asked
-            (self.folder / "invitation").write_text(invitation)
-            self.up("b", self.peers[1], "--invite", self.folder / "invitation", "--http", "off")
-        else:
-            self.up("b", self.peers[1], "--invite", invitation)
+        (self.folder / "invitation").write_text(invitation)
+        self.up("b", self.peers[1], "--invite", self.folder / "invitation", "--http", "off")
 
         def measured():
             links = json.loads(self.run("topology")[1])["links"]
@@ -151,9 +148,7 @@ class Tour:
             "members",
             "topology",
             "models",
-            "jobs",
             "ps",
-            "jobs list",
             "reach",
             "events",
             "logs",
@@ -201,7 +196,7 @@ def main(model):
         for name in [name for name in os.environ if name.startswith("MESH_")]:
             del os.environ[name]
         os.environ |= {"XDG_DATA_HOME": folder, "XDG_RUNTIME_DIR": folder}
-        (home := Path(folder, "isthmus")).mkdir(mode=0o700)  # where the first release looks for a peer's token
+        (home := Path(folder, "isthmus")).mkdir(mode=0o700)
         tour = Tour(home, stack)
         tour.begin()
         tour.serve(model)

@@ -3,7 +3,7 @@
 A line is `KIND NAME<tab>MEMBER MEMBER ...`. A member is `[POSITION:]NAME[=VALUE][!]`: the position of an argument or
 the number of a field, its default or type, and `!` if callers must give it.
 
-`scripts/pin_release.py` runs this file on the code of earlier releases, so it imports the project only by name.
+`scripts/pin_release.py` runs this file on the code of a release, so it imports the project only by name.
 """
 
 import dataclasses
@@ -23,7 +23,6 @@ MODULES = (
     "mesh.client.aio",
     "mesh.client.options",
     "mesh.client.training",
-    "mesh.client.values",
     "mesh.errors",
     "mesh.tasks.client.options",
     "mesh.tasks.joblib",
@@ -66,11 +65,15 @@ def loads(text):
 
 
 def breaks(old, new):
-    """One line for everything in `old` that `new` has removed or changed. Additions are none, unless required."""
-    found = []
+    """One line for everything in `old` that `new` has removed or changed. Additions are none, unless required.
+
+    What was part of something that is gone gets no line of its own.
+    """
+    found, gone = [], old.keys() - new.keys()
     for name, members in old.items():
         if name not in new:
-            found.append(f"{name}: gone")
+            if not any(name.startswith((f"{outer}.", f"{outer} ", f"{outer}(")) for outer in gone):
+                found.append(f"{name}: gone")
             continue
         before, after = ({member.name: member for member in each} for each in (members, new[name]))
         for was in members:
@@ -100,6 +103,14 @@ def exceptions(folder):
     path = folder / "exceptions.txt"
     lines = path.read_text().splitlines() if path.exists() else []
     return [line for line in lines if line and not line.startswith("#")]
+
+
+def removed_name(line):
+    """The name that a line of `breaks` reports as gone, without its module or class. None for any other change."""
+    subject, _, what = line.partition(": ")
+    if what == "gone":
+        return re.split(r"[ .]", subject.removesuffix("()"))[-1]
+    return what.removesuffix(" is gone") if what.endswith(" is gone") and ".default " not in what else None
 
 
 def read():
@@ -221,29 +232,22 @@ def commands():
 
 
 def _configuration():
-    fields = first_module("mesh.config", "mesh.peer.config").PeerConfig.model_fields
+    fields = first_module("mesh.config").PeerConfig.model_fields
     yield "configuration keys", [Member(key, value=_literal(field.default)) for key, field in fields.items()]
-    if variables := first_module("mesh.common.environment", "mesh.environment"):
-        yield "configuration variables", [Member(name) for name in variables.KNOWN]
+    yield "configuration variables", [Member(name) for name in first_module("mesh.common.environment").KNOWN]
     devices = first_module("mesh.devices.spec")
     yield "configuration device", [Member(word) for word in (*devices.KINDS, *devices.KEYS)]
-    if training := first_module("mesh.training.options"):
-        options = _parameters(first_name(training, "TrainingOptions", "Options"))
-        yield "configuration training", [Member(each.name, value=each.value) for each in options]
+    options = _parameters(first_module("mesh.training.options").TrainingOptions)
+    yield "configuration training", [Member(each.name, value=each.value) for each in options]
     constraints = first_module("topology.constraints")
     for name in ("LATENCIES", "OBJECTIVES", "NEEDS", "BACKENDS", "FORMATS", "CODES"):
-        if hasattr(constraints, name):
-            yield f"constraint {name.lower()}", [Member(value) for value in getattr(constraints, name)]
+        yield f"constraint {name.lower()}", [Member(value) for value in getattr(constraints, name)]
     yield "constraint keys", [Member(key) for key in constraints._CHECKS]
 
 
 def _metrics():
-    build = first_module(
-        "mesh.daemon.http.monitoring.metrics", "mesh.api.monitoring.metrics", "mesh.peer.metrics"
-    ).build_registry
-    registries = [build(MagicMock())]
-    if "names" in inspect.signature(build).parameters:
-        registries.append(build(MagicMock(), "vllm"))
+    build = first_module("mesh.daemon.http.monitoring.metrics").build_registry
+    registries = [build(MagicMock()), build(MagicMock(), "vllm")]
     for family in (family for registry in registries for family in registry.collect()):
         yield f"metric {family.name}", [Member(f"<{family.type}>"), *map(Member, family._labelnames)]
 
