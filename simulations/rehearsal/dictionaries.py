@@ -71,6 +71,8 @@ class DrillReportDict(TypedDict):
     #: The length of the scenario.
     duration_s: float
     violations: list[ViolationDict]
+    name: str
+    checks: dict[str, str]
 
 
 class SingleLossDict(TypedDict):

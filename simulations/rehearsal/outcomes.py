@@ -96,9 +96,11 @@ class FaultOutcome:
 
 
 def timeline(seen: Observations) -> list[TimelineEvent]:
-    """All changes of jobs, and the ends of all transfers, in order."""
+    """All changes of jobs, the ends of all transfers, and a named drill's notes, in order."""
     of_jobs = (event for job in figures.jobs_at(seen, 0.0) for event in _job_events(figures.history(seen.jobs, job)))
-    return sorted([*of_jobs, *_rival_events(seen.rivals), *_transfer_events(seen)], key=lambda event: event.at_s)
+    notes = (TimelineEvent(*note) for note in seen.notes)
+    events = [*of_jobs, *_rival_events(seen.rivals), *_transfer_events(seen), *notes]
+    return sorted(events, key=lambda event: event.at_s)
 
 
 def outcomes(scenario: MeshScenario, seen: Observations) -> Iterator[FaultOutcome]:

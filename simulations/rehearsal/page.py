@@ -1,4 +1,4 @@
-"""The reports of a scenario file, or its sweep, as one self-contained web page with timelines and the mesh's graph.
+"""The reports of drills, or a sweep, as one self-contained web page with timelines and the mesh's graph.
 
 The page has no script, and all text in it is escaped.
 """
@@ -121,10 +121,16 @@ def _list(lines: Iterable[str]) -> str:
 
 def _verdicts(report: DrillReport) -> Iterator[str]:
     for verdict, advice in advised_once(report.verdicts):
-        word = '<b class="good">pass</b>' if verdict.passed else '<b class="bad">FAIL</b>'
-        yield f"<tr><td>{word}<td>{escape(str(verdict))}{_list(advice)}"
+        yield _verdict(str(verdict), advice, passed=verdict.passed)
+    for check, problem in report.checks.items():
+        yield _verdict(check, filter(None, [problem]), passed=not problem)
     for metric in (metric for metric in Metric if metric not in report.scenario.expectations):
         yield f"<tr><td><td>{metric} = {figure(metric, report.metrics[metric])}"
+
+
+def _verdict(expected: str, reasons: Iterable[str], *, passed: bool) -> str:
+    word = '<b class="good">pass</b>' if passed else '<b class="bad">FAIL</b>'
+    return f"<tr><td>{word}<td>{escape(expected)}{_list(reasons)}"
 
 
 def _fault(fault: FaultOutcome) -> str:

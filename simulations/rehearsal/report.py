@@ -73,6 +73,8 @@ class DrillReport:
         assumptions: What was taken for granted, one sentence each.
         scenario: What ran, with the faults as the seed has shifted them.
         observations: Every request with the times of its tokens, and every change of a job.
+        name: The name of a drill from `mesh drill list`; empty for a file.
+        checks: What such a drill expects beyond its figures, each with what went wrong, or "" if it held.
     """
 
     simulated: bool
@@ -85,11 +87,13 @@ class DrillReport:
     assumptions: tuple[str, ...]
     scenario: MeshScenario = field(compare=False)
     observations: Observations = field(compare=False)
+    name: str = ""
+    checks: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def passed(self) -> bool:
         """Whether every expectation was met."""
-        return all(verdict.passed for verdict in self.verdicts)
+        return all(verdict.passed for verdict in self.verdicts) and not any(self.checks.values())
 
     @property
     def violations(self) -> tuple[Violation, ...]:
@@ -106,14 +110,17 @@ class DrillReport:
         """One line on what ran, and whether it was simulated."""
         sites, requests = len(self.scenario.snapshot.sites), self.requests
         size = f"{counted(sites, 'site')}, {span(self.scenario.duration_s)}, {counted(requests, 'request')}"
-        return f"Simulated drill: {size}, seed {self.seed}" if self.simulated else f"Drill on real peers: {size}"
+        if self.simulated:
+            return f"Simulated drill: {size}, seed {self.seed}"
+        return f"{self.name or 'Drill'} on real peers: {size}"
 
     @property
     def summary(self) -> str:
         """One line on how many expectations were met."""
-        met = f"{sum(verdict.passed for verdict in self.verdicts)} of {counted(len(self.verdicts), 'expectation')} met"
+        passes = [*(verdict.passed for verdict in self.verdicts), *(not problem for problem in self.checks.values())]
+        met = f"{sum(passes)} of {counted(len(passes), 'expectation')} met"
         where = "simulated" if self.simulated else "on real peers"
-        return f"{met if self.verdicts else 'No expectations are set'} ({where})"
+        return f"{met if passes else 'No expectations are set'} ({where})"
 
     def to_dict(self) -> DrillReportDict:
         """Convert the report to plain data.
@@ -134,6 +141,8 @@ class DrillReport:
             "errors": dict(self.errors),
             "assumptions": list(self.assumptions),
             "violations": [cast(ViolationDict, violation._asdict()) for violation in self.violations],
+            "name": self.name,
+            "checks": dict(self.checks),
         }
 
     def __repr__(self) -> str:
@@ -169,6 +178,8 @@ class DrillReport:
         for metric in (metric for metric in Metric if metric not in self.scenario.expectations):
             yield f"      {metric} = {figure(metric, self.metrics[metric])}"
         yield from verdict_lines(self.verdicts)
+        for check, problem in self.checks.items():
+            yield f"FAIL  {check}\n        {problem}" if problem else f"pass  {check}"
         yield self.summary
 
 
