@@ -1,19 +1,21 @@
 """`mesh demo`: three sites, one real model over all three, one of them killed in mid-sentence.
 
-It is the drill `kill-stage`, with the answer shown as it comes. Only the distance is simulated: three daemons run on
-loopback, each with a device too small for the model, and add the round trips between three cloud regions themselves.
-The tokens are compared with a run of the whole model in one process, or where llama.cpp computes with an undisturbed
-run of the same job. The demo succeeds only if all are equal.
+It is like the drill `kill-stage`, but shows the answer as it comes. Only the distance is simulated: three daemons run
+on loopback, each with a device too small for the model, and add the round trips between three cloud regions
+themselves. The tokens are compared with a run of the whole model in one process, or where llama.cpp computes with an
+undisturbed run of the same job. The demo succeeds only if all are equal.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import sys
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -23,15 +25,15 @@ import mesh
 from mesh.cli.models.offline import model_from
 from mesh.cli.tables import say, show_layout, show_topology, table
 from mesh.client import aio
-from mesh.errors import JobFailed
+from mesh.errors import JobFailed, MeshError
 from mesh.names.forms import last_part, without_snapshots
 from mesh.processes.libraries import has_pytorch
-from simulations.drills.catalogue import DRILLS
-from simulations.drills.drill import Role
-from simulations.drills.ground import MODEL, DrillSites, ground, memory_for, model_folder
-from simulations.drills.play import Question, play
+from mesh.protocol.job_states import JobState
+from mesh.protocol.values import JobStatus
+from simulations.drills.answers import IDLE_S, Answer, Question, ask
+from simulations.drills.ground import MODEL, READY_S, DrillSites, ground, memory_for, model_folder
 from simulations.drills.prompts import COUNTING
-from simulations.drills.record import DrillEvent, DrillRecord, ObservedRequest
+from simulations.drills.roles import Role, cast
 from simulations.processes import ending_on_signals
 from simulations.reference import reference_tokens
 from simulations.regions import matrix
@@ -82,31 +84,39 @@ def command(arguments: Sequence[str]) -> int:
     if options.json is not None:
         options.json.write_text(json.dumps(outcome.to_dict(), indent=2) + "\n")
     _summary(outcome, "an undisturbed run" if is_ggml else "the whole model")
-    return 1 if outcome.record.faults else 0
+    return 1 if outcome.faults else 0
 
 
 @dataclass(frozen=True, slots=True)
 class DemoOutcome:
     """The results of the demo."""
 
-    record: DrillRecord
+    plan: mesh.Plan
+    last: JobStatus
+    answer: Answer
+    killed: str
+    #: How many tokens had arrived when the site was killed.
+    killed_at: int
     sites: list[dict[str, Any]]
     ready_s: float
 
     @property
-    def answer(self) -> ObservedRequest:
-        """The demo's only request, with the tokens that it received and their arrival times."""
-        return self.record.answers[0]
+    def stall(self) -> tuple[float, int]:
+        """The longest wait for a token after the kill, in seconds, and the index of that token."""
+        gaps = enumerate(pairwise(self.answer.arrivals), 1)
+        after = ((later - earlier, token) for token, (earlier, later) in gaps if token >= self.killed_at)
+        return max(after, default=(0.0, len(self.answer.arrivals)))
 
     @property
-    def killed(self) -> str:
-        """The site that was killed."""
-        return self.record.cast[Role.LAST]
-
-    @property
-    def killed_at(self) -> int:
-        """How many tokens had arrived when the site was killed."""
-        return sum(at <= self.record.struck_s for at in self.answer.arrivals)
+    def faults(self) -> list[str]:
+        """All that went wrong."""
+        found = {
+            self.answer.fault: self.answer.fault != "",
+            "no answer was under way when it happened": not 0 < self.killed_at < len(self.answer.tokens),
+            f"the job is {self.last.state} at the end, not ready": self.last.state != JobState.READY,
+            f"the job still uses {self.killed}": self.last.plan is not None and self.killed in self.last.plan.sites,
+        }
+        return [fault for fault, is_so in found.items() if is_so]
 
     @property
     def tokens_per_s(self) -> float:
@@ -116,23 +126,22 @@ class DemoOutcome:
     @property
     def tokens_per_s_after(self) -> float:
         """Decode rate over the remaining sites, after the longest wait."""
-        gaps = self.answer.gaps(self.record.struck_s)
-        return _rate(self.answer.arrivals[max(gaps)[1] :]) if gaps else 0.0
+        return _rate(self.answer.arrivals[self.stall[1] :])
 
     def to_dict(self) -> dict[str, Any]:
         """The document that `--json` writes."""
-        record, answer = self.record, self.answer
+        after, answer = self.last.plan, self.answer
         return {
             "sites": self.sites,
-            "plan": record.plan.to_dict(),
-            "plan_after": None if record.plan_after is None else record.plan_after.to_dict(),
+            "plan": self.plan.to_dict(),
+            "plan_after": None if after is None else after.to_dict(),
             "text": answer.text,
             "tokens": answer.tokens,
             "tokens_per_s": self.tokens_per_s,
             "tokens_per_s_after": self.tokens_per_s_after,
             "killed_site": self.killed,
             "killed_after_tokens": self.killed_at,
-            "stall_s": record.stall_s,
+            "stall_s": self.stall[0],
             "submit_to_ready_s": self.ready_s,
             "reference_tokens": list(answer.expected),
             "matches_reference": not answer.fault,
@@ -141,7 +150,7 @@ class DemoOutcome:
 
 async def _run(found: DrillSites, model: Path, request: Question, title: str) -> DemoOutcome:
     is_ggml = await trio.to_thread.run_sync(_by_llama_cpp, model)
-    async with aio.Mesh(found.address(found.owner)) as client:
+    async with aio.Mesh(found.fleet.address(found.owner)) as client:
         snapshot = await client.topology()
         show_topology(snapshot)
         _title(f"{last_part(without_snapshots(str(model)))} over them{'' if is_ggml else ', in float32'}")
@@ -151,63 +160,65 @@ async def _run(found: DrillSites, model: Path, request: Question, title: str) ->
             await job.wait(READY_TIMEOUT_S)
             ready_s = time.monotonic() - started
             assert job.plan is not None, "a ready job has a plan"
-            show_layout(job.plan)
+            show_layout(plan := job.plan)
             say(f"Ready {ready_s:.1f} s after it was submitted.")
             if is_ggml:
                 _title("An undisturbed run, for comparison")
                 whole = await job.generate(request.prompt, max_tokens=request.max_tokens)
                 request = replace(request, expected=whole.token_ids)
             _title(title)
-            drill = DRILLS["kill-stage"]
-            drill = replace(drill, steps=(replace(drill.steps[0], tokens=KILL_AFTER),))
-            narrator = _Narrator()
-            record = await play(drill, found, job, request, hear=narrator.hear, tell=narrator.tell)
+            narrator = _Narrator(found, cast(plan, found.owner)[Role.LAST], Answer(request.expected))
+            await ask(job, request, narrator.answer, narrator.hear, idle_timeout_s=IDLE_S)
             print(flush=True)
+            with contextlib.suppress(MeshError):  # the job's state shows the failure
+                await job.wait(READY_S)
+            last = await job.refresh()
         finally:
             with trio.CancelScope(shield=True):
                 await job.cancel()
-    return DemoOutcome(record, _sites(snapshot), ready_s)
+    return DemoOutcome(plan, last, narrator.answer, narrator.victim, narrator.killed_at, _sites(snapshot), ready_s)
 
 
 @dataclass(slots=True)
 class _Narrator:
-    """Prints the answer as it streams, and the drill's events in between."""
+    """Prints the answer as it streams, and kills the `victim` in between."""
 
-    arrivals: list[float] = field(default_factory=list)
+    sites: DrillSites
+    victim: str
+    answer: Answer
+    killed_at: int = 0
+    heard_s: float = 0.0
     usual_s: float = 0.0
 
-    def hear(self, answer: ObservedRequest, text: str) -> None:
+    def hear(self, text: str) -> None:
         """Print a chunk of the model's answer. If the chunk ends the stall, first print how long that lasted."""
-        wait_s = answer.arrivals[-1] - self.arrivals[-1] if self.arrivals and answer.arrivals else 0.0
+        arrivals = self.answer.arrivals
+        before_s, self.heard_s = self.heard_s, arrivals[-1] if arrivals else 0.0
         # Tokens that arrive right after the kill were already in flight; the stall comes after them.
-        if self.usual_s and wait_s > STALLED * self.usual_s:
+        if self.usual_s and (wait_s := self.heard_s - before_s) > STALLED * self.usual_s:
             self.usual_s = 0.0
             print(f"--- goes on {wait_s:.1f} s after the last token", flush=True)
-        self.arrivals = list(answer.arrivals)
         print(text, end="", flush=True)
-
-    def tell(self, event: DrillEvent) -> None:
-        """Print a step of the drill. Other events are ignored."""
-        if event.who == "drill":
-            rate = _rate(self.arrivals)  # 0 if the stream failed before its second token
-            self.usual_s = 1.0 / rate if rate else 0.0
-            print(f"\n--- {event.what}, {len(self.arrivals)} tokens in", flush=True)
+        if not self.killed_at and len(arrivals) >= KILL_AFTER:
+            self.killed_at, self.usual_s = len(arrivals), (arrivals[-1] - arrivals[0]) / (len(arrivals) - 1)
+            print(f"\n--- kill -9 {self.victim}, {self.killed_at} tokens in", flush=True)
+            self.sites.fleet.kill(self.victim)
 
 
 def _summary(outcome: DemoOutcome, reference: str) -> None:
-    record, answer = outcome.record, outcome.answer
-    after = record.plan_after
+    plan, answer, after = outcome.plan, outcome.answer, outcome.last.plan
+    recoveries = outcome.last.recoveries
     rows = [
-        ["ring before", " -> ".join(record.plan.ring)],
+        ["ring before", " -> ".join(plan.ring)],
         ["ring after", " -> ".join(after.ring) if after else "-"],
         ["tokens", str(len(answer.tokens))],
-        ["tokens/s before", f"{outcome.tokens_per_s:.1f} (predicted {record.plan.predicted.tokens_per_s:.1f})"],
+        ["tokens/s before", f"{outcome.tokens_per_s:.1f} (predicted {plan.predicted.tokens_per_s:.1f})"],
         ["tokens/s after", f"{outcome.tokens_per_s_after:.1f}"],
         ["killed", f"{outcome.killed} after {outcome.killed_at} tokens"],
-        ["stall", f"{record.stall_s:.1f} s"],
+        ["stall", f"{outcome.stall[0]:.1f} s"],
         [f"tokens against {reference}", "equal" if not answer.fault else f"DIFFERENT: {answer.fault}"],
-        *(["FAILED", fault] for fault in record.faults),
-        *(["rounding may differ", each["inexact"]] for each in record.recoveries if answer.fault and "inexact" in each),
+        *(["FAILED", fault] for fault in outcome.faults),
+        *(["rounding may differ", each["inexact"]] for each in recoveries if answer.fault and "inexact" in each),
     ]
     print()
     table(["summary", ""], rows)

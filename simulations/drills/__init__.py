@@ -1,5 +1,6 @@
-"""Drills: real daemons and workers on this machine, a fault in the middle of an answer, and checks afterwards.
+"""Named drills: real daemons and workers on this machine, a fault in the middle of an answer, and checks afterwards.
 
-`catalogue` declares the drills, `ground` starts the sites, `play` runs a drill on them, and `record` checks the result.
-`timeline` and `injector` do the `faults`, for these drills and for scenario files (`simulations.rehearsal.real`).
+Most are files in `scenarios/`, which `catalogue` reads. `ground` or `routers` starts their sites, and `perform` plays
+them with the clients and the watcher of `simulations.rehearsal.real`. The others have a module each. Every drill fills
+a `record`, which gives the report of a scenario file.
 """

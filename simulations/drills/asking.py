@@ -7,6 +7,7 @@ import json
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from http import HTTPStatus
 from http.client import HTTPException
 from itertools import takewhile
@@ -14,8 +15,9 @@ from typing import Final
 
 import mesh
 from mesh.protocol.values import JobStatus
+from simulations.drills.answers import Answer
 from simulations.drills.prompts import COUNTING
-from simulations.drills.record import DrillRecord, ObservedRequest
+from simulations.drills.record import DrillRecord
 from simulations.nat.typed import TypedFleet
 from simulations.processes import POLL_S, DrillError
 
@@ -27,11 +29,12 @@ TOKEN_S: Final = 0.5
 UNDER_WAY: Final = 8
 
 
-def complete(fleet: TypedFleet, site: str, model: str, answer: ObservedRequest, tokens: int) -> ObservedRequest:
+def complete(fleet: TypedFleet, site: str, model: str, answer: Answer, tokens: int) -> Answer:
     """Stream a completion into `answer`, whose tokens are its characters. An error is recorded there."""
     body = {"model": model, "prompt": COUNTING, "max_tokens": tokens, "temperature": 0, "stream": True}
     deadline = time.monotonic() + ANSWER_S
     final_deadline = deadline + TOKEN_S * tokens
+    answer.site = site
     try:
         with fleet.post(site, "/v1/completions", body) as response:
             if response.status != HTTPStatus.OK:
@@ -52,12 +55,10 @@ def complete(fleet: TypedFleet, site: str, model: str, answer: ObservedRequest, 
 
 
 @contextlib.contextmanager
-def in_mid_answers(
-    record: DrillRecord, ask: Callable[[ObservedRequest], object], answers: Sequence[ObservedRequest]
-) -> Iterator[None]:
+def in_mid_answers(record: DrillRecord, ask: Callable[[Answer], object], answers: Sequence[Answer]) -> Iterator[None]:
     """Run the block once all `answers` are under way, and then wait for the rest of them.
 
-    The first such block is the drill's first fault, which the record's last event names.
+    The block does the record's last fault, whose time is set anew.
     """
     record.answers += answers
     with ThreadPoolExecutor(len(answers)) as threads:
@@ -65,9 +66,7 @@ def in_mid_answers(
         for answer, future in zip(answers, asking, strict=True):
             while len(answer.tokens) < UNDER_WAY and not future.done():
                 time.sleep(POLL_S / 10)
-        if not record.struck_s:
-            record.events[-1] = struck = record.events[-1]._replace(at_s=time.time())
-            record.struck_s = struck.at_s
+        record.faults[-1] = replace(record.faults[-1], at_s=record.now_s())
         yield
         for future in asking:
             future.result()
@@ -78,6 +77,12 @@ def ready_job(name: str = "") -> JobStatus:
     with mesh.Mesh() as client:
         (job,) = [each for each in client.jobs() if not name or name in each.names]
         return client.job(job.id).wait(WAIT_S).refresh()
+
+
+def topology() -> mesh.Snapshot:
+    """The mesh as a site sees it. Call it at that site."""
+    with mesh.Mesh() as client:
+        return client.topology()
 
 
 def expect(holds: object, otherwise: str) -> None:

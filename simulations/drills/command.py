@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from simulations.drills.catalogue import DRILLS
+from simulations.drills.catalogue import descriptions
 
 
 def catalogue() -> list[dict[str, str]]:
     """List the name and description of every drill (fault scenario)."""
-    return [{"name": drill.name, "about": drill.about} for drill in DRILLS.values()]
+    return [{"name": name, "about": about} for name, about in descriptions().items()]
 
 
 def run(names: Sequence[str], **options: Any) -> dict[str, Any]:

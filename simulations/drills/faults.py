@@ -1,53 +1,17 @@
-"""The faults of real peers: what they do to a link, and how a time line names them. No I/O.
-
-Scenario files and named drills share `topology.scenario.TimedFault`. Only named drills have a `SpecialFault`.
-"""
+"""The faults of real peers: what they do to a link, and how a time line names them. No I/O."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
-from enum import StrEnum
+from dataclasses import replace
 from typing import Final
 
 from simulations.wide_area import MIN_RATE, Line
 from topology.scenario import FaultAction, TimedFault
 
-#: As the `device` of a fault: all devices of the site, whose daemon goes on running.
-ALL_DEVICES: Final = "*"
-
-
-class SpecialAction(StrEnum):
-    """What a fault does that the simulator lacks. The value is its text in a drill's time line."""
-
-    MUTE = "nothing comes from"
-    FILL = "the disk is full at"
-    RESTART_ROUTER = "a restart of the router of"
-    READDRESS_ROUTER = "a restart with a new address of the router of"
-    KILL_RELAY = "kill -9 of the relay of"
-
-
-#: Actions on the routers and relays of sites behind NAT.
-OF_ROUTERS: Final = frozenset({SpecialAction.RESTART_ROUTER, SpecialAction.READDRESS_ROUTER, SpecialAction.KILL_RELAY})
 #: Actions after which a site's peer has to be started again.
 ENDING_PEERS: Final = frozenset({FaultAction.LOSE, FaultAction.KILL, FaultAction.STOP})
-
-
-@dataclass(frozen=True)
-class SpecialFault:
-    """A fault of whole sites that no file can state. Its fields are those of a `TimedFault`."""
-
-    action: SpecialAction
-    target: str = ""
-    sites: tuple[str, ...] = ()
-    at_s: float = 0.0
-    for_s: float = math.inf
-
-
-Fault = TimedFault | SpecialFault
-
-_HEALED: Final = "all links are as before at"
 #: By action, the words for the beginning and for the end of a fault of sites.
 _WORDS: Final = {
     FaultAction.LOSE: ("the power fails at", "start again"),
@@ -55,43 +19,36 @@ _WORDS: Final = {
     FaultAction.FREEZE: ("SIGSTOP", "SIGCONT"),
     FaultAction.STOP: ("SIGTERM", "start again"),
     FaultAction.DRAIN: ("drain", "undrain"),
-    FaultAction.CUT: ("nothing passes to or from", _HEALED),
+    FaultAction.CUT: ("nothing passes to or from", "all links are as before at"),
+    FaultAction.RENUMBER: ("a new address for", "start again"),
+    FaultAction.FILL_DISK: ("the disk is full at", "the disk has room again at"),
 }
 
 
-def hits_whole_sites(fault: Fault) -> bool:
+def hits_whole_sites(fault: TimedFault) -> bool:
     """Whether a fault hits its sites, and not only a device or the link between them."""
-    return isinstance(fault, SpecialFault) or not (fault.device or fault.is_link)
+    return not (fault.device or fault.is_link)
 
 
-def is_power_cut(fault: Fault) -> bool:
+def is_power_cut(fault: TimedFault) -> bool:
     """Whether a fault switches the machines of its sites off."""
     return fault.action is FaultAction.LOSE and hits_whole_sites(fault)
 
 
-def takes_sites_out(fault: Fault) -> bool:
-    """Whether a fault's sites serve nothing while it lasts."""
-    if isinstance(fault, SpecialFault):
-        return fault.action is SpecialAction.MUTE
-    return hits_whole_sites(fault) and fault.action is not FaultAction.SLOW
-
-
-def needs_links(fault: Fault) -> bool:
+def needs_links(fault: TimedFault) -> bool:
     """Whether a fault can only be injected into emulated links, which need network namespaces."""
-    if isinstance(fault, SpecialFault):
-        return fault.action is SpecialAction.MUTE
     return fault.is_link or fault.action is FaultAction.CUT or bool(_impairments(fault))
 
 
-def line_under(faults: Iterable[Fault], source: str, target: str, line: Line) -> Line | None:
+def line_under(faults: Iterable[TimedFault], source: str, target: str, line: Line) -> Line | None:
     """What `faults` leave of the `line` from `source` to `target`; None if it carries nothing.
 
     Sites that are cut off or slowed together keep the links among them. Faults that overlap add their delays and
     their losses, and the lowest bandwidth holds.
     """
     for fault in faults:
-        if isinstance(fault, SpecialFault):
-            if fault.action is SpecialAction.MUTE and source in fault.sites:
+        if fault.action is FaultAction.ONE_WAY:
+            if source == fault.sites[0] and target in fault.sites:
                 return None
             continue
         ends_hit = (source in fault.sites) + (target in fault.sites)
@@ -111,11 +68,9 @@ def line_under(faults: Iterable[Fault], source: str, target: str, line: Line) ->
     return line
 
 
-def described(fault: Fault) -> tuple[str, str]:
+def described(fault: TimedFault) -> tuple[str, str]:
     """The lines of a time line for a fault's beginning and for its end."""
-    if isinstance(fault, SpecialFault):
-        beginning, end = fault.action.value, _HEALED
-    elif fault.action is FaultAction.SLOW:
+    if fault.action is FaultAction.SLOW:
         slower = [f"computing takes {fault.slowdown:g} times as long at"] if fault.slowdown != 1 else []
         beginning = " and ".join([*slower, *(f"{words} to and from" for words in _impairments(fault))])
         end = "all is as before at"

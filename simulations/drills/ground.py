@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import combinations, permutations
 from pathlib import Path
 from typing import Any, Final
@@ -13,11 +13,11 @@ import psutil
 
 import mesh
 from mesh.cli.models.inspection import inspected
-from mesh.errors import ConfigError, MeshError
+from mesh.errors import ConfigError
 from mesh.models.resolve import resolve
 from mesh.names.local import resolve_here
 from mesh.processes.libraries import has_pytorch
-from simulations.drills.faults import Fault, SpecialAction, needs_links
+from simulations.drills.faults import needs_links
 from simulations.drills.injector import FleetInjector
 from simulations.drills.surroundings import RATE, EmulatedLinks, small_disk, wide_links
 from simulations.latency import Matrix, load_rtt
@@ -26,6 +26,7 @@ from simulations.regions import LOCATIONS, REGIONS, matrix
 from simulations.wide_area import Line
 from topology import Device, Link, ModelSpec, Site, Snapshot, partition
 from topology.model import GGML
+from topology.scenario import FaultAction, TimedFault
 from topology.snapshot import Decoding
 
 PUBLISHER, MODEL = "HuggingFaceTB", "SmolLM2-135M-Instruct"
@@ -40,6 +41,8 @@ _ROOMY_BYTES: Final = 1 << 46
 #: numbers, so exactly enough would not do.
 _SPARE: Final = 1.08
 CONVERGE_S: Final = 90.0
+#: How long a job may take to load, and to be ready again once its streams have ended.
+LOADING_S, READY_S = 300.0, 60.0
 #: A site counts as idle if it uses less than a fifth of a CPU for this long. Six idle sites together can use more.
 REST_S: Final = 0.5
 
@@ -109,7 +112,7 @@ def roomy_snapshot(model: ModelSpec, sites: int) -> Snapshot:
 
 
 class DrillSites:
-    """The running sites of a drill. Jobs are submitted at `owner`, initially the first site.
+    """The running sites of a drill. Jobs are submitted at `owner`, the first site.
 
     `links` and `disk` are given if a drill injects faults into them.
     """
@@ -119,16 +122,13 @@ class DrillSites:
         self.injector = FleetInjector(fleet, links, disk)
         self._links = links
         self.owner = next(iter(fleet.sites))
-        self.token = fleet.token
+        #: The sites whose peers this process may call.
+        self.in_reach = tuple(fleet.sites)
 
     @property
     def network(self) -> str:
         """The kind of network between the sites: "namespaces" or "loopback"."""
         return "loopback" if self._links is None else "namespaces"
-
-    def address(self, site: str) -> str:
-        """The `host:port` of a site's peer."""
-        return self.fleet.address(site)
 
     def settle(self) -> mesh.Snapshot:
         """Wait until all sites see each other, and have measured their links."""
@@ -144,26 +144,15 @@ class DrillSites:
                 found[site] = ask(client)
         return found
 
-    def restore(self) -> None:
+    def restore(self) -> mesh.Snapshot:
         """Undo all faults: restart the stopped sites, and wait until all see each other and their memory is free."""
         self.injector.end_all()
         deadline = time.monotonic() + CONVERGE_S
-        while held := _held(self.settle()):
+        while held := _held(snapshot := self.settle()):
             if time.monotonic() > deadline:
                 raise DrillError(f"{held} still holds memory for jobs that have ended")
             time.sleep(POLL_S)
-
-    def rest(self) -> None:
-        """Wait until the sites are idle."""
-        rest(self.fleet)
-
-    def told(self) -> Mapping[str, list[dict[str, Any]]]:
-        """The recent events of every reachable peer, by site."""
-        found = {}
-        for site in self.fleet.sites:
-            with contextlib.suppress(MeshError), mesh.Mesh(self.fleet.address(site)) as client:
-                found[site] = [dict(event) for event in client.events(last=200)] if self.fleet.alive(site) else []
-        return found
+        return snapshot
 
 
 def rest(fleet: Fleet) -> None:
@@ -186,7 +175,7 @@ def _held(snapshot: mesh.Snapshot) -> str:
 def ground(
     apart: Matrix,
     device: str,
-    faults: Collection[Fault] = (),
+    faults: Collection[TimedFault] = (),
     *,
     namespaces: bool = False,
     http: bool = False,
@@ -205,7 +194,7 @@ def ground(
     """
     names: Sequence[str] = apart.names
     with contextlib.ExitStack() as stack:
-        fills_disk = any(fault.action is SpecialAction.FILL for fault in faults)
+        fills_disk = any(fault.action is FaultAction.FILL_DISK for fault in faults)
         disk = stack.enter_context(small_disk()) if fills_disk else None
         rtts_ms = pair_rtts_ms(apart)
         lines = {

@@ -18,7 +18,7 @@ from typing import Final
 import psutil
 
 import mesh
-from simulations.drills.faults import ALL_DEVICES, ENDING_PEERS, Fault, SpecialAction, hits_whole_sites, is_power_cut
+from simulations.drills.faults import ENDING_PEERS, hits_whole_sites, is_power_cut
 from simulations.drills.surroundings import BALLAST, EmulatedLinks, fill
 from simulations.processes import POLL_S, DrillError, Fleet
 from topology.scenario import FaultAction, TimedFault
@@ -40,26 +40,26 @@ class FleetInjector:
         self._links = links
         self._disk = disk
         self._lock = threading.RLock()
-        self._active: list[Fault] = []
+        self._active: list[TimedFault] = []
         #: The sites that were told to drain, and not yet to take work again.
         self._drained: set[str] = set()
 
-    def begin(self, fault: Fault) -> None:
+    def begin(self, fault: TimedFault) -> None:
         """Inject a fault. Raises MeshError if a peer does not drain or leave."""
         with self._lock:
             self._active.append(fault)
             self._set_links()
-            if isinstance(fault, TimedFault) and not fault.is_link:
-                self._strike(fault)
-            elif fault.action is SpecialAction.FILL and self._disk is not None:
+            if fault.action is FaultAction.FILL_DISK and self._disk is not None:
                 fill(self._disk)
+            elif not fault.is_link:
+                self._strike(fault)
         if fault.action is FaultAction.STOP:
             with ThreadPoolExecutor(len(fault.sites)) as threads:
                 list(threads.map(self._stop, filter(self._fleet.alive, fault.sites)))
         elif fault.action is FaultAction.DRAIN:
             self._set_drains(fault.sites)
 
-    def end(self, fault: Fault) -> None:
+    def end(self, fault: TimedFault) -> None:
         """Undo a fault, as far as no other one has the same effect. Raises MeshError if a peer does not undrain."""
         with self._lock:
             if fault not in self._active:
@@ -69,7 +69,7 @@ class FleetInjector:
                 for site in filter(self._fleet.alive, fault.sites):
                     if not self._is_under({FaultAction.LOSE}, site):
                         self._fleet.kill(site)
-            elif fault.action is SpecialAction.FILL and self._disk is not None:
+            elif fault.action is FaultAction.FILL_DISK and self._disk is not None:
                 (self._disk / BALLAST).unlink(missing_ok=True)
             self._set_links()
             for site in fault.sites:
@@ -144,7 +144,7 @@ class FleetInjector:
         """The workers that are stopped, and have to stay so."""
         frozen = set()
         for fault in self._active:
-            if isinstance(fault, TimedFault) and fault.action in _SILENCING and not fault.is_link:
+            if fault.action in _SILENCING and not fault.is_link:
                 for worker in self._workers(fault):
                     with contextlib.suppress(psutil.Error):
                         if worker.status() == psutil.STATUS_STOPPED:
@@ -152,11 +152,10 @@ class FleetInjector:
         return frozen
 
     def _workers(self, fault: TimedFault) -> list[psutil.Process]:
-        device = "" if fault.device == ALL_DEVICES else fault.device
         workers = []
         for site in filter(self._fleet.alive, fault.sites):
             with contextlib.suppress(psutil.NoSuchProcess):
-                workers += self._fleet.workers(site, device)
+                workers += self._fleet.workers(site, fault.device)
         return workers
 
     def _is_under(self, actions: Collection[FaultAction], site: str) -> bool:

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import shutil
-import time
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 import mesh
-from simulations.drills.asking import complete, expect, in_mid_answers, ready_job, until
-from simulations.drills.catalogue import LOSE_REGION
-from simulations.drills.record import DrillEvent, DrillRecord, ObservedRequest
+from simulations.drills.answers import Answer
+from simulations.drills.asking import complete, expect, in_mid_answers, ready_job, topology, until
+from simulations.drills.record import DrillRecord
 from simulations.nat.internet import Internet, InternetAccess
 from simulations.nat.typed import TypedFleet
 from simulations.processes import ending_on_signals
+from topology.scenario import FaultAction
 
 #: The first site of each region has the model's file. The first of all has the authority.
 LOST, LEFT, LAPTOP = ("eu1", "eu2", "eu3"), ("us1", "us2"), "laptop"
@@ -29,9 +29,7 @@ def run(model: Path) -> DrillRecord:
         machines = {site: internet.machine() for site in (*LOST, *LEFT)}
         with TypedFleet(internet, machines | {LAPTOP: internet.machine(InternetAccess.PORT_RESTRICTED)}) as fleet:
             _set_up(fleet, model)
-            first = fleet.call(LAPTOP, ready_job)
-            assert first.plan is not None
-            record = DrillRecord(LOSE_REGION, {}, first.plan, first.epoch)
+            record = DrillRecord(fleet.call(LAPTOP, topology), fleet.call(LAPTOP, ready_job))
             try:
                 _strike(fleet, record)
             except (mesh.MeshError, OSError) as error:
@@ -69,18 +67,18 @@ def _set_up(fleet: TypedFleet, model: Path) -> None:
 
 def _strike(fleet: TypedFleet, record: DrillRecord) -> None:
     ask = partial(complete, fleet, LAPTOP, NAME)
-    whole = ask(ObservedRequest(()), LONG)
+    whole = ask(Answer(()), LONG)
     expect(not whole.error, whole.error)
     before = fleet.call(LAPTOP, ready_job)
     expect(before.plan and {before.owner, *before.plan.sites} <= set(LOST), "the job has left its region too early")
-    record.events.append(DrillEvent(time.time(), "drill", f"{', '.join(LOST)} lose their power"))
-    answers = [ObservedRequest(whole.tokens) for _ in range(CLIENTS)]
+    record.strike(FaultAction.LOSE, "eu", LOST)
+    answers = [Answer(whole.tokens) for _ in range(CLIENTS)]
     with in_mid_answers(record, partial(ask, tokens=LONG), answers):
         for site in LOST:
             fleet.machines[site].namespace.ip("link set eth0 down")  # so no connection is reset
         for site in LOST:
             fleet.kill(site)
-        late = ask(ObservedRequest(()), SHORT)  # one that begins while nobody owns the job
+        late = ask(Answer(()), SHORT)  # one that begins while nobody owns the job
         late.expected = whole.tokens[: max(len(late.tokens), SHORT)]
         record.answers.append(late)
-    record.ended(fleet.call(LAPTOP, ready_job))
+    record.saw(fleet.call(LAPTOP, ready_job))

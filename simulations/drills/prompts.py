@@ -8,6 +8,10 @@ from typing import Final
 #: The prompt for quantised weights, whose rounding after a recovery can decide between two tokens that are about as
 #: likely. SmolLM2 continues it with one token a character, and has no such close call in the first 180.
 COUNTING: Final = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12,"
+#: The prompt for float32, whose rounding changes no token. Its answer depends on more of the text than counting does.
+STORY: Final = (
+    "A long road led from the harbour to the old town, past gardens and a mill. The elder of two travellers said:"
+)
 _TEXT: Final = "the mill by the old harbour stood still for many years while two travellers went along a wall to"
 _WHO: Final = ("miller", "doctor", "sailor", "baker", "teacher", "farmer", "painter")
 _DID: Final = ("walked to", "came from", "looked at", "waited near", "wrote about")

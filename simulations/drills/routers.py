@@ -5,24 +5,20 @@ from __future__ import annotations
 import contextlib
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import mesh
-from mesh.errors import MeshError
 from mesh.models.gguf_parts import part_files
-from simulations.drills.faults import Fault, SpecialAction
-from simulations.drills.ground import rest
 from simulations.nat.fleet import NatFleet
 from simulations.nat.internet import Internet, InternetAccess
 from simulations.processes import DrillError
 from simulations.wide_area import enter
 from topology.network.pair_report import NO_PATH, pair_reports
+from topology.scenario import FaultAction, TimedFault
 
 RELAYS: Final = ("relay-1", "relay-2")
-#: How long a router that restarts is off.
-DOWN_S: Final = 2.0
 
 
 class RouterInjector:
@@ -31,19 +27,19 @@ class RouterInjector:
     def __init__(self, fleet: NatFleet) -> None:
         self._fleet = fleet
 
-    def begin(self, fault: Fault) -> None:
-        """Restart a site's router, or kill its relay. Raises DrillError if it uses none."""
+    def begin(self, fault: TimedFault) -> None:
+        """Kill a site's relay, or switch its router off while the fault lasts. Raises DrillError."""
         (site,) = fault.sites
-        if fault.action is SpecialAction.KILL_RELAY:
+        if fault.action is FaultAction.KILL:
             reports = pair_reports(self._fleet.call(site, mesh.Mesh.topology)).values()
             relay = next((report.via for report in reports if site in report.sites and report.via in RELAYS), None)
             if relay is None:
                 raise DrillError(f"{site} uses no relay")
             self._fleet.kill(relay)
         elif (router := self._fleet.machines[site].router) is not None:
-            router.restart(DOWN_S, new_address=fault.action is SpecialAction.READDRESS_ROUTER)
+            router.restart(fault.for_s, new_address=fault.action is FaultAction.RENUMBER)
 
-    def end(self, fault: Fault | None = None) -> None:
+    def end(self, fault: TimedFault | None = None) -> None:
         """Start the relays that were killed. A router comes back by itself."""
         for relay in RELAYS:
             if not self._fleet.alive(relay):
@@ -51,17 +47,13 @@ class RouterInjector:
 
 
 class RoutedSites:
-    """The running sites, as a `DrillTarget`. This process is on the owner's machine, and calls no other peer itself."""
+    """The running sites, like `DrillSites`. This process is on the owner's machine, and calls no other peer itself."""
 
     network = "routers"
 
     def __init__(self, fleet: NatFleet, owner: str) -> None:
-        self.fleet, self.owner, self.token = fleet, owner, fleet.token
+        self.fleet, self.owner, self.in_reach = fleet, owner, (owner,)
         self.injector = RouterInjector(fleet)
-
-    def address(self, site: str) -> str:
-        """The `host:port` of a site's peer in its own network."""
-        return self.fleet.address(site)
 
     def settle(self) -> None:
         """Wait until all sites see each other, and the owner knows a path between any two."""
@@ -74,23 +66,12 @@ class RoutedSites:
             site: self.fleet.call(site, ask, as_account=True) for site in filter(self.fleet.alive, self.fleet.sites)
         }
 
-    def restore(self) -> None:
+    def restore(self) -> mesh.Snapshot:
         """Start the relays that were killed, and wait until no site holds memory for a job."""
         self.injector.end()
         self.settle()
         self.fleet.wait(lambda: self.fleet.call(self.owner, _all_free), "no site holds memory")
-
-    def rest(self) -> None:
-        """Wait until the sites are idle."""
-        rest(self.fleet)
-
-    def told(self) -> Mapping[str, list[dict[str, Any]]]:
-        """The recent events of every reachable peer, by site."""
-        found = {}
-        for site in filter(self.fleet.alive, self.fleet.sites):
-            with contextlib.suppress(MeshError):
-                found[site] = self.fleet.call(site, lambda client: [dict(event) for event in client.events(last=200)])
-        return found
+        return self.fleet.call(self.owner, mesh.Mesh.topology)
 
 
 def _all_have_paths(client: mesh.Mesh) -> bool:

@@ -25,12 +25,13 @@ import mesh
 from mesh.cli.toml import dumps
 from mesh.common.address import PORT
 from mesh.names.forms import listed_name
-from simulations.drills.asking import complete, expect, in_mid_answers, ready_job, until
-from simulations.drills.catalogue import SLEEP_AND_WAKE
-from simulations.drills.record import DrillEvent, DrillRecord, ObservedRequest
+from simulations.drills.answers import Answer
+from simulations.drills.asking import complete, expect, in_mid_answers, ready_job, topology, until
+from simulations.drills.record import DrillRecord
 from simulations.nat.internet import Internet
 from simulations.nat.typed import TypedFleet
 from simulations.processes import POLL_S, ending_on_signals
+from topology.scenario import FaultAction
 
 LAPTOP, PC, CLOUD = "laptop", "pc", "cloud"
 MAC: Final = "02:00:00:00:0a:01"
@@ -96,7 +97,6 @@ class SleepAndWake:
     def __init__(self, fleet: TypedFleet, model: Path) -> None:
         self._fleet, self._model = fleet, model
         self._provider = Provider(fleet)
-        self._events: list[DrillEvent] = []
         #: No waker has seen this boot begin, so `mesh usage` cannot count it.
         self._manual_boot_s = 0.0
 
@@ -106,7 +106,7 @@ class SleepAndWake:
         self._set_up()
         with _repeating(provider.look), self._network_card():
             self._all_asleep()
-            first = complete(fleet, LAPTOP, small, ObservedRequest(()), SHORT)
+            first = complete(fleet, LAPTOP, small, Answer(()), SHORT)
             expect(first.tokens and not first.error, f"the request that should wake {PC} failed: {first.error}")
             self._expect_states({PC: "online", CLOUD: "asleep"})
             fleet.type(LAPTOP, "stop", small)
@@ -114,14 +114,13 @@ class SleepAndWake:
             fleet.type(LAPTOP, "submit", small, "--name", *LARGE)
             job = fleet.call(LAPTOP, partial(ready_job, LARGE[0]))
             expect(job.plan and set(job.plan.sites) == {PC, CLOUD}, "the larger model does not need both machines")
-            assert job.plan is not None
-            record = DrillRecord(SLEEP_AND_WAKE, {}, job.plan, job.epoch, events=self._events)
+            record = DrillRecord(fleet.call(LAPTOP, topology), job)
             try:
                 self._preempt(record)
                 self._all_asleep()
                 self._ask_after_restart(record)
                 self._all_asleep()
-                self._check_bill()
+                self._check_bill(record)
             except (mesh.MeshError, OSError) as error:
                 record.problems.append(str(error))
         return record
@@ -158,31 +157,31 @@ class SleepAndWake:
 
     def _preempt(self, record: DrillRecord) -> None:
         ask = partial(complete, self._fleet, LAPTOP, LARGE[0], tokens=LONG)
-        whole = ask(ObservedRequest(()))
+        whole = ask(Answer(()))
         expect(not whole.error, whole.error)
-        self._note("drill", f"{CLOUD} gets a notice of {NOTICE_S:g} s")
-        with in_mid_answers(record, ask, [ObservedRequest(whole.tokens)]):
+        record.strike(FaultAction.STOP, f"after a notice of {NOTICE_S:g} s", [CLOUD])
+        with in_mid_answers(record, ask, [Answer(whole.tokens)]):
             self._provider.notice_file.write_text(f"{NOTICE_S}\n")
-        record.ended(self._fleet.call(LAPTOP, partial(ready_job, LARGE[0])))
-        expect(record.epoch_after > record.epoch, "the answer had ended before the machine was taken away")
+        record.saw(last := self._fleet.call(LAPTOP, partial(ready_job, LARGE[0])))
+        expect(last.epoch > record.first.epoch, "the answer had ended before the machine was taken away")
 
     def _ask_after_restart(self, record: DrillRecord) -> None:
         self._fleet.type(LAPTOP, "down")
         self._fleet.type(LAPTOP, "up", "-d", "--config", "peer.toml")
-        self._note("drill", f"{LAPTOP} has restarted, and asks")
-        answer = complete(self._fleet, LAPTOP, LARGE[0], ObservedRequest(()), SHORT)
+        record.note(f"all machines sleep; {LAPTOP} has restarted, and asks")
+        answer = complete(self._fleet, LAPTOP, LARGE[0], Answer(()), SHORT)
         answer.expected = record.answers[0].expected[: max(len(answer.tokens), SHORT)]
         record.answers.append(answer)
-        self._note(LAPTOP, "has an answer")
+        record.note(f"{LAPTOP} has an answer")
 
-    def _check_bill(self) -> None:
+    def _check_bill(self, record: DrillRecord) -> None:
         provider = self._provider
         billed = sum(day["cost"] for day in json.loads(self._fleet.type(LAPTOP, "usage", "--json"))["costs"])
         on_s = provider.on_s - self._manual_boot_s
         real, error = (seconds * PRICE_PER_HOUR / 3600 for seconds in (on_s, provider.starts * MISCOUNTED_S))
         spent = self._sites()[LAPTOP]["power"]["spent"]
         told = f"{CLOUD} has cost {real:.2f} in {provider.starts} runs; `mesh usage` says {billed:.2f}"
-        self._note("drill", f"{told}, and the budget has paid {spent:.2f} for the woken ones")
+        record.note(f"{told}, and the budget has paid {spent:.2f} for the woken ones")
         expect(abs(billed - real) <= error and 0 < spent <= BUDGET_PER_DAY, told)
 
     def _all_asleep(self) -> None:
@@ -190,7 +189,6 @@ class SleepAndWake:
             return not self._provider.is_on and _status(self._fleet.pid(PC)) == psutil.STATUS_STOPPED
 
         until(are_off, "all machines sleep")
-        self._note("drill", "all machines sleep")
         time.sleep(5.0)
         self._expect_states({PC: "asleep", CLOUD: "asleep"})
 
@@ -217,9 +215,6 @@ class SleepAndWake:
             card.settimeout(POLL_S)
             with _repeating(listen):
                 yield
-
-    def _note(self, who: str, what: str) -> None:
-        self._events.append(DrillEvent(time.time(), who, what))
 
 
 @contextlib.contextmanager

@@ -6,17 +6,16 @@ from pathlib import Path
 from typing import Final
 
 import numpy as np
-import trio
 
-from mesh.client import aio
-from simulations.drills.catalogue import SLOW_LINKS
-from simulations.drills.ground import DrillSites, device_for, ground
-from simulations.drills.play import LOADING_S, Question, play
-from simulations.drills.prompts import COUNTING
-from simulations.drills.record import DrillRecord
+from simulations.drills.catalogue import SLOW_LINKS, read_drill
+from simulations.drills.ground import device_for, ground
+from simulations.drills.perform import perform
 from simulations.drills.surroundings import join_trio_threads
 from simulations.latency import Matrix
 from simulations.processes import ending_on_signals
+from simulations.rehearsal.output import showing_progress
+from simulations.rehearsal.report import DrillReport
+from topology.scenario import FaultAction
 
 SITES: Final = ("home", "second", "third")
 #: Bits per second, at which a stage travels for a minute, and the round trip.
@@ -25,7 +24,7 @@ RATE, RTT_MS = 8e6, 30.0
 MEMORY_BYTES: Final = 180 << 20
 
 
-def run(model: Path) -> DrillRecord:
+def run(model: Path, *, quiet: bool) -> DrillReport:
     """Run the drill on new sites. Raises DrillError if they cannot be set up, or the error of a job that fails."""
     apart = Matrix(SITES, RTT_MS * (1 - np.eye(len(SITES))))
     with (
@@ -33,12 +32,6 @@ def run(model: Path) -> DrillRecord:
         ground(apart, device_for(MEMORY_BYTES), rate=RATE, own_disks=True, preload="auto") as sites,
     ):
         join_trio_threads()
-        return trio.run(_perform, sites, model.absolute())
-
-
-async def _perform(sites: DrillSites, model: Path) -> DrillRecord:
-    async with aio.Mesh(sites.address(sites.owner), token=sites.token) as client:
-        job = await client.submit(str(model), "auto", {"draft": "off"})
-        await job.wait(LOADING_S)
-        whole = await job.generate(COUNTING, max_tokens=SLOW_LINKS.tokens, ignore_eos=True)
-        return await play(SLOW_LINKS, sites, job, Question(COUNTING, SLOW_LINKS.tokens, whole.token_ids))
+        drill = read_drill(SLOW_LINKS).with_job(str(model.absolute()), {"draft": "off"})
+        with showing_progress(quiet=quiet) as progress:
+            return perform(drill, sites, progress, spares_before=FaultAction.KILL)

@@ -10,9 +10,10 @@ import threading
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from simulations.drills.faults import Fault, is_power_cut, line_under
+from simulations.drills.faults import is_power_cut, line_under
 from simulations.processes import DrillError, Place
 from simulations.wide_area import MAX_RATE, HomeLine, Line, Sites, WideAreaUnavailable, enter, host
+from topology.scenario import TimedFault
 
 #: Bits per second between any two sites, unless a drill changes it.
 RATE = 1e9
@@ -44,7 +45,7 @@ class EmulatedLinks:
         self.client_spaces = {site: sites.spaces[number] for site, number in self._clients.items()}
         self.set_faults(())
 
-    def set_faults(self, faults: Sequence[Fault]) -> None:
+    def set_faults(self, faults: Sequence[TimedFault]) -> None:
         """Make every link what these faults leave of it."""
         for (source, target), line in self._lines.items():
             harmed = line_under(faults, source, target, line)

@@ -1,4 +1,4 @@
-"""Plays a timeline of faults in real time, for scenario files and for named drills."""
+"""Plays a timeline of faults in real time."""
 
 from __future__ import annotations
 
@@ -9,21 +9,22 @@ from typing import Protocol
 import trio
 
 from mesh.errors import MeshError
-from simulations.drills.faults import Fault, described
+from simulations.drills.faults import described
+from topology.scenario import TimedFault
 
 
 class Injector(Protocol):
     """Does faults to running sites. Both methods block, may run in several threads at once, and raise MeshError."""
 
-    def begin(self, fault: Fault) -> None:
+    def begin(self, fault: TimedFault) -> None:
         """Inject a fault."""
 
-    def end(self, fault: Fault) -> None:
+    def end(self, fault: TimedFault) -> None:
         """Undo a fault that has begun."""
 
 
 async def play_timeline(
-    faults: Iterable[Fault], injector: Injector, *, note: Callable[[str], None], on_error: Callable[[str], None]
+    faults: Iterable[TimedFault], injector: Injector, *, note: Callable[[str], None], on_error: Callable[[str], None]
 ) -> None:
     """Begin each fault `at_s` from now, and end it `for_s` later. Returns once only endless faults are left.
 
@@ -31,7 +32,7 @@ async def play_timeline(
     """
     zero_s = trio.current_time()
 
-    async def apply(action: Callable[[Fault], None], fault: Fault, at_s: float, words: str) -> None:
+    async def apply(action: Callable[[TimedFault], None], fault: TimedFault, at_s: float, words: str) -> None:
         await trio.sleep_until(zero_s + at_s)
         note(words)
         try:
@@ -39,7 +40,7 @@ async def play_timeline(
         except MeshError as error:
             on_error(str(error))
 
-    async def play(fault: Fault) -> None:
+    async def play(fault: TimedFault) -> None:
         beginning, end = described(fault)
         await apply(injector.begin, fault, fault.at_s, beginning)
         if fault.for_s < math.inf:

@@ -15,13 +15,14 @@ from urllib.request import Request, urlopen
 
 import mesh
 from mesh.daemon.owner.planning.capacity import RECOVERY_TIMEOUT_S
-from simulations.drills.asking import complete, expect, in_mid_answers, ready_job
-from simulations.drills.catalogue import TWO_HOMES
+from simulations.drills.answers import Answer
+from simulations.drills.asking import complete, expect, in_mid_answers, ready_job, topology
 from simulations.drills.prompts import COUNTING
-from simulations.drills.record import DrillEvent, DrillRecord, ObservedRequest
+from simulations.drills.record import DrillRecord
 from simulations.nat.homes import ADA, HUB, KIM, Homes
 from simulations.nat.internet import Internet
 from simulations.processes import DrillError, ending_on_signals
+from topology.scenario import FaultAction
 
 #: SmolLM2-135M in four bits needs two such devices under these constraints. A recovery would shorten a longer context,
 #: and go on at one home.
@@ -50,8 +51,8 @@ class TwoHomes:
         first = homes.call(ADA, ready_job)
         if first.plan is None or set(first.plan.sites) != {ADA, KIM}:
             raise DrillError(f"{model.name} does not need both homes: give SmolLM2-135M in four bits")
-        self._record = DrillRecord(TWO_HOMES, {}, first.plan, first.epoch)
-        whole = self._ask(ADA, ObservedRequest(()), LONG)
+        self._record = DrillRecord(homes.call(ADA, topology), first)
+        whole = self._ask(ADA, Answer(()), LONG)
         expect(not whole.error, whole.error)
         self._expected = whole.tokens
 
@@ -59,28 +60,28 @@ class TwoHomes:
         """Apply the faults, up to the first from which the model does not return."""
         try:
             self._ask_everywhere()
-            for what, fault in self._faults().items():
-                self._note("drill", what)
+            for action, target, sites, fault in self._faults():
+                self._record.strike(action, target, sites)
                 fault()
                 self._ask_everywhere()
-            self._record.ended(self._homes.call(KIM, ready_job))
+                self._record.saw(self._homes.call(KIM, ready_job))
             self._part()
         except (mesh.MeshError, OSError) as error:
             self._record.problems.append(str(error))
         return self._record
 
-    def _faults(self) -> dict[str, Callable[[], None]]:
-        return {
-            f"the router of {KIM} is off for {OFF_S:g} s": self._reboot_router,
-            f"the router of {ADA} gets a new address": self._readdress_router,
-            "the hub gets a new address": self._readdress_hub,
-            f"the hub is killed, and {KIM} restarts without it": self._restart_without_hub,
-            f"{KIM} sleeps for {NIGHT_S:g} s": lambda: self._sleep(KIM, NIGHT_S),
-            f"{ADA}, who submitted the model, sleeps": lambda: self._sleep(ADA, 2 * OFF_S),
-            "a guest is added": self._serve_guest,
-            "all machines lose their power": self._cut_power,
-            f"the uplink of {KIM} drops large packets": self._drop_large_packets,
-        }
+    def _faults(self) -> list[tuple[FaultAction, str, list[str], Callable[[], None]]]:
+        return [
+            (FaultAction.LOSE, f"a router for {OFF_S:g} s", [KIM], self._reboot_router),
+            (FaultAction.RENUMBER, "a router", [ADA], self._readdress_router),
+            (FaultAction.RENUMBER, HUB, [HUB], self._readdress_hub),
+            (FaultAction.KILL, f"the hub, and restart {KIM} without it", [HUB], self._restart_without_hub),
+            (FaultAction.SUSPEND, f"a home for {NIGHT_S:g} s", [KIM], lambda: self._sleep(KIM, NIGHT_S)),
+            (FaultAction.SUSPEND, "the home that submitted the model", [ADA], lambda: self._sleep(ADA, 2 * OFF_S)),
+            (FaultAction.JOIN, "as a guest", [HUB], self._serve_guest),
+            (FaultAction.LOSE, "the power of all machines", [ADA, HUB, KIM], self._cut_power),
+            (FaultAction.LOSE, "the large packets of an uplink", [KIM], self._drop_large_packets),
+        ]
 
     def _reboot_router(self) -> None:
         with self._in_mid_answer(ADA):
@@ -119,7 +120,7 @@ class TwoHomes:
                 expect(is_told, f"{site} got {response.status} while the model waits: {response.read().decode()}")
         self._homes.router(home).restart()
         self._homes.resume(home)
-        self._note("drill", f"{home} wakes")
+        self._record.note(f"{home} wakes")
 
     def _cut_power(self) -> None:
         for site in self._homes.machines:
@@ -147,7 +148,7 @@ class TwoHomes:
             with urlopen(Request(f"{given['url']}/completions", body, headers), timeout=BACK_S, context=trust) as reply:
                 return str(json.load(reply)["choices"][0]["text"])
 
-        self._record.answers.append(ObservedRequest(self._expected[:SHORT], [*map(ord, self._homes.call(KIM, ask))]))
+        self._record.answers.append(Answer(self._expected[:SHORT], [*map(ord, self._homes.call(KIM, ask))]))
 
     def _part(self) -> None:
         """Kim chats and leaves for good, and Ada stops her model, whichever site owns it by now."""
@@ -161,21 +162,18 @@ class TwoHomes:
         expect(found == {owner}, f"{owner} went on with the job, and now it is at {' and '.join(sorted(found))}")
 
     def _in_mid_answer(self, site: str) -> contextlib.AbstractContextManager[None]:
-        return in_mid_answers(self._record, partial(self._ask, site, tokens=LONG), [ObservedRequest(self._expected)])
+        return in_mid_answers(self._record, partial(self._ask, site, tokens=LONG), [Answer(self._expected)])
 
     def _ask_everywhere(self, *sites: str) -> None:
         """Ask as the account of each of these sites, or of all, until it has an answer. Raises DrillError."""
         deadline = time.monotonic() + BACK_S
         for site in sites or self._homes.machines:
-            while (answer := self._ask(site, ObservedRequest(self._expected[:SHORT]), SHORT)).error:
+            while (answer := self._ask(site, Answer(self._expected[:SHORT]), SHORT)).error:
                 is_refused = answer.error.startswith(("401", "403"))
                 expect(time.monotonic() < deadline and not is_refused, f"{site} gets no answer: {answer.error}")
                 time.sleep(1.0)
             self._record.answers.append(answer)
-            self._note(site, "has an answer")
+            self._record.note(f"{site} has an answer")
 
-    def _ask(self, site: str, answer: ObservedRequest, tokens: int) -> ObservedRequest:
+    def _ask(self, site: str, answer: Answer, tokens: int) -> Answer:
         return complete(self._homes, site, NAME, answer, tokens)
-
-    def _note(self, who: str, what: str) -> None:
-        self._record.events.append(DrillEvent(time.time(), who, what))

@@ -20,17 +20,18 @@ from mesh.client import aio
 from mesh.errors import MeshError
 from mesh.protocol.documents import RecoveryReport
 from mesh.version import VERSION
-from simulations.drills.catalogue import UNDER_WAY
-from simulations.drills.drill import Drill
+from simulations.drills.answers import IDLE_S, UNDER_WAY, Answer, Question, ask
 from simulations.drills.earlier import MixedFleet
-from simulations.drills.ground import DrillSites, device_for, pair_rtts_ms
-from simulations.drills.play import IDLE_S, LOADING_S, READY_S, Question, Scene, listen
-from simulations.drills.record import DrillRecord, ObservedRequest
+from simulations.drills.ground import LOADING_S, READY_S, DrillSites, device_for, pair_rtts_ms
+from simulations.drills.record import DrillRecord
 from simulations.latency import Matrix
 from simulations.processes import POLL_S, DrillError, SiteSpec
+from topology.scenario import FaultAction
 
 #: With fewer sites no ring has both a majority and a minority of the earlier release.
 MIN_SITES: Final = 4
+#: The length of an answer.
+TOKENS: Final = 64
 
 
 @contextlib.contextmanager
@@ -54,32 +55,32 @@ class RollingUpgrade:
         self._constraints = {**constraints, "stages": len(fleet.sites) - 1}
         self._jobs: list[aio.Job] = []
         self._clients = contextlib.AsyncExitStack()
+        #: The latest answer of each job, by its id.
+        self._answers: dict[str, Answer] = {}
+        self._is_over = False
 
-    async def run(self, drill: Drill, question: Question) -> DrillRecord:
+    async def run(self, question: Question) -> DrillRecord:
         """Run the drill and return its record. Every answer is compared with one from before the first upgrade.
 
-        Raises the first job's MeshError if it fails to start. Later failures appear in the record's `faults`.
+        Raises the first job's MeshError if it fails to start. Later failures appear in the record's report.
         """
         async with self._clients:
             job = await self._serve(list(self._fleet.sites)[-1])
             whole = await job.generate(question.prompt, max_tokens=question.max_tokens, ignore_eos=True, draft="off")
-            status = await job.refresh()
-            assert status.plan is not None, "a ready job has a plan"
-            scene = Scene(
-                DrillRecord(drill, {}, status.plan, status.epoch), replace(question, expected=whole.token_ids)
-            )
+            snapshot = await trio.to_thread.run_sync(DrillSites(self._fleet).settle)
+            record = DrillRecord(snapshot, await job.refresh())
             async with trio.open_nursery() as streams:
                 try:
-                    await self._upgrade_all(scene, streams)
+                    await self._upgrade_all(record, replace(question, expected=whole.token_ids), streams)
                 except MeshError as error:
-                    scene.record.problems.append(str(error))
-                scene.over = True
+                    record.problems.append(str(error))
+                self._is_over = True
             try:
                 await job.wait(READY_S)
-                scene.record.ended(await job.refresh())
+                record.saw(await job.refresh())
             except MeshError as error:
-                scene.record.problems.append(str(error))
-            return scene.record
+                record.problems.append(str(error))
+            return record
 
     async def _serve(self, site: str) -> aio.Job:
         client = await self._clients.enter_async_context(aio.Mesh(self._fleet.address(site), token=self._fleet.token))
@@ -88,32 +89,47 @@ class RollingUpgrade:
         self._jobs.append(job)
         return job
 
-    async def _upgrade_all(self, scene: Scene, streams: trio.Nursery) -> None:
+    async def _upgrade_all(self, record: DrillRecord, question: Question, streams: trio.Nursery) -> None:
         fleet = self._fleet
-        self._stream(scene, streams)
+        streams.start_soon(self._keep_asking, self._jobs[-1], question, record)
         for site in fleet.sites:
-            await _flowing(scene)
-            scene.record.struck_s = scene.record.struck_s or time.time()
-            scene.note("drill", f"SIGTERM {site}")
+            await self._flowing()
+            record.strike(FaultAction.STOP, site, [site])
             await trio.to_thread.run_sync(fleet.leave, site)
             for job in self._jobs:
-                scene.note("drill", await self._ring_without(job, site))
-            await _flowing(scene)
-            scene.note("drill", f"start with this release: {site}")
+                record.note(await self._ring_without(job, site))
+            record.saw(await self._jobs[0].refresh())
+            await self._flowing()
+            record.note(f"start with this release: {site}")
             await trio.to_thread.run_sync(fleet.upgrade, site)
             await trio.to_thread.run_sync(DrillSites(fleet).settle)
             if len(self._jobs) == 1:
-                await self._serve(site)
-                self._stream(scene, streams)
-                await trio.to_thread.run_sync(self._use_earlier_client, site, scene.request)
-                scene.note("drill", f"{site} serves a second job, also to a client of the earlier release")
-        await _flowing(scene)
+                streams.start_soon(self._keep_asking, await self._serve(site), question, record)
+                await trio.to_thread.run_sync(self._use_earlier_client, site, question)
+                record.note(f"{site} serves a second job, also to a client of the earlier release")
+        await self._flowing()
         await self._check_versions()
 
-    def _stream(self, scene: Scene, streams: trio.Nursery) -> None:
-        """Start a stream that keeps sending requests to the newest job."""
-        scene.talking.append(ObservedRequest(scene.request.expected))
-        streams.start_soon(listen, self._jobs[-1], scene, len(scene.talking) - 1)
+    async def _keep_asking(self, job: aio.Job, question: Question, record: DrillRecord) -> None:
+        """Send one request after another, until the drill is over or one fails."""
+        site = job.last.owner
+        while not self._is_over:
+            self._answers[job.id] = answer = Answer(question.expected, site=site)
+            record.answers.append(answer)
+            await ask(job, question, answer, idle_timeout_s=IDLE_S)
+            if answer.error:
+                return
+
+    async def _flowing(self) -> None:
+        """Wait until each job's client has received `UNDER_WAY` new tokens. Raises DrillError if one has failed."""
+        since_s = time.time()
+        for job in self._jobs:
+            while True:
+                await trio.sleep(POLL_S / 20)
+                if (answer := self._answers[job.id]).error:
+                    raise DrillError("the upgrade was stopped, because a stream failed")
+                if answer.is_under_way and answer.arrivals[-UNDER_WAY] > since_s:
+                    break
 
     async def _ring_without(self, job: aio.Job, gone: str) -> str:
         """Wait until a job is ready on all sites but one, and describe its ring. Raises DrillError."""
@@ -158,17 +174,3 @@ class RollingUpgrade:
 def _causes(recoveries: Sequence[RecoveryReport]) -> list[str]:
     """What began each of a job's last few epochs, oldest first."""
     return [recovery["failed"] for recovery in recoveries[-MIN_SITES:]]
-
-
-async def _flowing(scene: Scene) -> None:
-    """Wait until every client's stream has received `UNDER_WAY` new tokens. Raises DrillError if one has failed."""
-    since_s = time.time()
-
-    def fresh(answer: ObservedRequest) -> int:
-        return sum(at_s > since_s for at_s in answer.arrivals)
-
-    waiting = set(range(len(scene.talking)))
-    while waiting := {number for number in waiting if fresh(scene.talking[number]) < UNDER_WAY}:
-        if any(answer.error for answer in scene.talking):
-            raise DrillError("the upgrade was stopped, because a stream failed")
-        await scene.heard.wait()

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import math
-import os
 import sys
-import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -17,13 +14,11 @@ from rich.live import Live
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.text import Text
 
-from mesh.cli.frame import note
-from mesh.cli.progress import LINE_S
 from mesh.cli.tables import say, table
 from mesh.errors import ConfigError
 from mesh.scenarios import read_scenario
-from simulations.peers.records.output import lines_to
 from simulations.processes import ending_on_signals
+from simulations.rehearsal.output import check_output, say_lines, showing_progress, write_page
 from simulations.rehearsal.page import page, sweep_page
 from simulations.rehearsal.report import DrillReport, report_of
 from simulations.rehearsal.run import run_drill
@@ -54,13 +49,13 @@ def run(
     """
     scenario = _constrained(read_scenario(path), constraints)
     for option, output in ("--html", html), ("--record", record):
-        _check_output(option, output, path)
+        check_output(option, output, path)
     if sweep:
         return _sweep(scenario, seeds[0], quiet=quiet, html=html)
     reports, documents = [], []
     for seed in seeds:
         twin = None
-        with ending_on_signals(), _progress(quiet=quiet) as progress:
+        with ending_on_signals(), showing_progress(quiet=quiet) as progress:
             if real:
                 report = _run_on_real_peers(scenario, progress, loopback=loopback)
                 twin = run_drill(replace(report.scenario, expectations={}), progress=progress)
@@ -75,8 +70,7 @@ def run(
         again = f"; --seed {failed[0]} repeats the first that failed" if failed else ""
         say(f"\n{len(seeds) - len(failed)} of {counted(len(seeds), 'simulated run')} passed{again}")
     if html is not None:
-        with lines_to(html, "--html") as write:
-            write(page(reports))
+        write_page(html, page(reports))
     return {"simulated": not real, "passed": not failed, "runs": documents}
 
 
@@ -84,12 +78,11 @@ def _sweep(scenario: MeshScenario, seed: int, *, quiet: bool, html: Path | None)
     with ending_on_signals(), _progress_of_rows(quiet=quiet) as progress:
         sweep = run_sweep(scenario, seed=seed, progress=progress)
     if not quiet:
-        _say(lines_above(sweep))
+        say_lines(lines_above(sweep))
         table(list(HEAD), [list(cells(row)) for row in sweep.rows], right=range(1, 4))
-        _say(lines_below(sweep))
+        say_lines(lines_below(sweep))
     if html is not None:
-        with lines_to(html, "--html") as write:
-            write(sweep_page(sweep))
+        write_page(html, sweep_page(sweep))
     return dict(sweep.to_dict())
 
 
@@ -112,20 +105,10 @@ def _constrained(scenario: MeshScenario, constraints: Mapping[str, Any]) -> Mesh
     return replace(scenario, jobs=jobs)
 
 
-def _check_output(option: str, output: Path | None, scenario_file: Path) -> None:
-    """Raise ConfigError for a file that cannot be written, before a run has taken minutes."""
-    if output is None:
-        return
-    if output.is_dir() or not os.access(output if output.exists() else output.parent, os.W_OK):
-        raise ConfigError(f"{option} {output}: name a file that can be written")
-    if output.exists() and output.samefile(scenario_file):
-        raise ConfigError(f"{option} {output}: that is the scenario itself; name another file")
-
-
 def _show(report: DrillReport, twin: DrillReport | None, *, is_first: bool) -> None:
     """Print a report, and beside a real one the figures of its simulated `twin`."""
     text = str(report) if is_first else f"\n{replace(report, assumptions=())}"
-    _say(text.split("\n"))
+    say_lines(text.split("\n"))
     if twin is not None:
         say("\nThe same sites, simulated with their measured speeds:")
         for metric in Metric.LONGEST_PAUSE, Metric.TOKENS_PER_S:
@@ -133,16 +116,11 @@ def _show(report: DrillReport, twin: DrillReport | None, *, is_first: bool) -> N
             say(f"      {metric}: {real} real, {simulated} simulated")
 
 
-def _say(lines: Iterable[str]) -> None:
-    for line in lines:
-        say(line, indent=17 if line.lstrip().startswith("+") else len(line) - len(line.lstrip()) + 2)
-
-
 @contextmanager
 def _progress_of_rows(*, quiet: bool) -> Iterator[SweepProgress]:
     """As `_progress`, for a sweep. A terminal gets a bar, with a line for each running row below it."""
     if not sys.stderr.isatty():
-        with _progress(quiet=quiet) as show:
+        with showing_progress(quiet=quiet) as show:
             yield lambda done, total, lines: show(f"{done} of {total} losses done" if total else lines[0])
         return
     bar = Progress(TextColumn("losses"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
@@ -154,21 +132,3 @@ def _progress_of_rows(*, quiet: bool) -> Iterator[SweepProgress]:
             live.update(Group(bar, *(Text(f"  {line}") for line in lines)))
 
         yield draw
-
-
-@contextmanager
-def _progress(*, quiet: bool) -> Iterator[Callable[[str], None]]:
-    """Yield a function that shows progress on stderr: in place on a terminal, and otherwise a line now and then."""
-    if sys.stderr.isatty():
-        with Console(stderr=True).status("starting") as status:
-            yield lambda line: status.update(Text(line))
-        return
-    shown_s = -math.inf
-
-    def show(line: str) -> None:
-        nonlocal shown_s
-        if not quiet and time.monotonic() >= shown_s + LINE_S:
-            shown_s = time.monotonic()
-            note(line)
-
-    yield show

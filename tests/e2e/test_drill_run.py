@@ -19,7 +19,8 @@ def test_drills_start_their_own_sites_and_report_as_json_and_as_a_page(request, 
     page = tmp_path / "drills.html"
     status, out, err = ended(command("drill", "run", *names, *model, "--json", "--html", page), 600.0)
     report = json.loads(out)
-    runs = {drill["name"]: [run["faults"] for run in drill["runs"]] or drill["error"] for drill in report["drills"]}
-    assert runs == {name: [[]] for name in names}
+    failures = {run["name"]: [*run["errors"], *filter(None, run["checks"].values())] for run in report["runs"]}
+    assert failures | report["errors"] == {name: [] for name in names}
+    assert "a mirror has taken over" in report["runs"][0]["checks"]
     assert status == 0, err
     assert all(name in page.read_text() for name in names)

@@ -11,9 +11,7 @@ import pytest
 
 import mesh
 from mesh.cli import main
-from simulations.drills.catalogue import DRILLS
-from simulations.drills.ground import DrillSites
-from simulations.drills.play import Question, perform
+from mesh.daemon.jobs.rights import MEMBERS
 from simulations.processes import wait_converged
 from tests.support import vulkan
 from tests.support.e2e.fleets import (
@@ -65,10 +63,10 @@ def whole(mesh_of_three):
     return fleet, client
 
 
-def stream_through(job, prompt, after, act, **options):
+def stream_through(job, prompt, after, act, tokens=TOKENS, **options):
     """The generation of `prompt`, with `act` called once `after` tokens have come. Each token is a chunk's."""
     acted = False
-    with job.stream(prompt, max_tokens=TOKENS, ignore_eos=True, idle_timeout_s=90.0, **options) as stream:
+    with job.stream(prompt, max_tokens=tokens, ignore_eos=True, idle_timeout_s=90.0, **options) as stream:
         for _ in stream:
             if not acted and len(stream.generation.token_ids) >= after:
                 acted = True
@@ -77,33 +75,48 @@ def stream_through(job, prompt, after, act, **options):
         return stream.generation
 
 
-async def drilled(whole, folder, name):
-    """The record of a drill on a tiny GGUF file, whose job is held to what one process says."""
-    fleet, _ = whole
-    path, prompt, count = vulkan.write_model(folder / "tiny.gguf"), list(range(29, 41)), 48
-    request = Question(prompt, count, vulkan.cpu_tokens(path, prompt, count))
-    return await perform(DRILLS[name], DrillSites(fleet), path, {**SPREAD, "draft": "off"}, request)
+def harm(fleet, job, what):
+    """Do something to the last site of a job's ring that is not its owner, or to the one before."""
+    last, middle = (name for name in reversed(job.plan.ring) if name != SITES[0])
+    if what.endswith("workers"):
+        for worker in fleet.workers(last):
+            worker.send_signal(signal.SIGKILL if what == "kill-workers" else signal.SIGSTOP)
+        return None
+    fleet.kill(victim := last if what == "kill-stage" else middle)
+    return victim
 
 
-def assert_recovered(record):
-    assert set(record.plan.sites) == set(SITES)
-    assert record.faults == []
-    assert record.epoch_after > record.epoch
+def assert_recovers(whole, model, constraints, prompt, expected, what):
+    """A job on all three sites is harmed in mid-answer, and says what one process says, also to each site's account."""
+    fleet, client = whole
+    with running(client, model, constraints) as job:
+        job.grant(MEMBERS)
+        before, victims = job.refresh(), []
+        assert set(before.plan.sites) == set(SITES)
+        result = stream_through(job, prompt, 12, lambda: victims.append(harm(fleet, job, what)), tokens=len(expected))
+        assert result.token_ids == expected
+        after = job.wait(60).refresh()
+        assert after.epoch > before.epoch and victims[0] not in after.plan.sites
+        for name in filter(fleet.alive, SITES):
+            with mesh.Mesh(fleet.address(name)) as own:
+                assert own.job(job.id).generate(prompt, max_tokens=1, ignore_eos=True).token_ids == expected[:1]
+
+
+def assert_a_gguf_file_recovers(whole, folder, what):
+    path, prompt = vulkan.write_model(folder / "tiny.gguf"), list(range(29, 41))
+    assert_recovers(whole, path, {**SPREAD, "draft": "off"}, prompt, vulkan.cpu_tokens(path, prompt, 48), what)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("mesh_of_three", ["tcp", "ucx"], indirect=True, scope="module")
-@pytest.mark.parametrize("name", ["kill-stage", "kill-middle", "kill-workers"])
-async def test_a_drill_costs_no_token(whole, model, expected, name):
-    fleet, _ = whole
-    request, constraints = Question(PROMPTS[3], TOKENS, expected[3]), {"dtype": "float32", "context": 2048}
-    assert_recovered(await perform(DRILLS[name], DrillSites(fleet), model, constraints, request))
+@pytest.mark.parametrize("what", ["kill-stage", "kill-middle", "kill-workers"])
+def test_a_kill_costs_no_token(whole, model, expected, what):
+    assert_recovers(whole, model, {"context": 2048}, PROMPTS[3], expected[3], what)
 
 
 @on_one
-async def test_a_stopped_worker_is_replaced(whole, tmp_path):
-    record = await drilled(whole, tmp_path, "stop-workers")
-    assert record.faults == []
+def test_a_stopped_worker_is_replaced(whole, tmp_path):
+    assert_a_gguf_file_recovers(whole, tmp_path, "stop-workers")
     fleet, _ = whole
     assert all(worker.status() != psutil.STATUS_STOPPED for site in SITES for worker in fleet.workers(site))
 
@@ -189,8 +202,8 @@ def test_no_worker_outlives_its_daemon(whole, tiny_gguf):
 
 
 @on_ucx
-async def test_a_killed_site_costs_no_token_of_a_gguf_file(whole, tmp_path):
-    assert_recovered(await drilled(whole, tmp_path, "kill-stage"))
+def test_a_killed_site_costs_no_token_of_a_gguf_file(whole, tmp_path):
+    assert_a_gguf_file_recovers(whole, tmp_path, "kill-stage")
 
 
 def wait_gone(client, name, timeout_s=30.0):

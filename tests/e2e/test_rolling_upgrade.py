@@ -19,9 +19,10 @@ def test_a_mesh_is_upgraded_site_by_site_and_no_token_changes(tiny, tmp_path):
     (rtt := tmp_path / "near.csv").write_text(NEAR)
     status, out, err = ended(command("drill", "run", "rolling-upgrade", "--model", tiny, "--rtt", rtt, "--json"), 600.0)
     assert out, err
-    (run,) = json.loads(out)["drills"][0]["runs"]
-    assert (run["faults"], status) == ([], 0)
-    rings = [event["what"].split(": ") for event in run["timeline"] if event["what"].startswith("job of ")]
+    (run,) = json.loads(out)["runs"]
+    assert status == 0, (run["checks"], run["errors"])
+    events = [event["what"] for fault in run["faults"] for event in fault["events"]]
+    rings = [what.split(": ") for what in events if what.startswith("job of ")]
     # Whether the owner is of the earlier release, and how many of the three stages are.
     mixes = {("(old)" in owner, stages.count("(old)")) for owner, stages in rings}
     assert mixes >= {(True, 3), (True, 2), (True, 1), (False, 2), (False, 1), (False, 0)}

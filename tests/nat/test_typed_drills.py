@@ -14,8 +14,8 @@ from simulations.processes import MESH
 @pytest.mark.parametrize("name", ["two-homes", "sleep-and-wake", "lose-region"])
 def test_every_answer_is_whole_through_the_faults_of_the_drill(namespaces, capsys, name):
     code = main(["drill", "run", name, "--json"])
-    (drill,) = json.loads(capsys.readouterr().out)["drills"]
-    assert (code, drill["runs"][0]["faults"]) == (0, []), "\n".join(drill["runs"][0]["faults"])
+    (run,) = json.loads(capsys.readouterr().out)["runs"]
+    assert code == 0, (run["checks"], run["errors"])
 
 
 @pytest.mark.long

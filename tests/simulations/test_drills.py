@@ -1,4 +1,4 @@
-"""What a drill declares, and how its record is judged. The drills themselves run in tests/e2e/test_recovery.py."""
+"""What a named drill declares, and how its record is judged. Drills themselves run in tests/e2e/test_drill_run.py."""
 
 import subprocess
 import sys
@@ -8,15 +8,17 @@ import pytest
 
 from mesh.cli import main
 from mesh.protocol.values import JobStatus
-from simulations.drills.catalogue import DRILLS
-from simulations.drills.drill import Drill, Role, cast, check_cast
+from simulations.drills.answers import Answer
+from simulations.drills.catalogue import CODED, descriptions, read_drill
+from simulations.drills.checks import CHECKS
+from simulations.drills.faults import described
 from simulations.drills.ground import device_for, memory_for, sites_apart
-from simulations.drills.page import page
-from simulations.drills.record import DrillEvent, DrillRecord, ObservedRequest, left, noticed, stayed
-from simulations.drills.report import summary
+from simulations.drills.record import DrillRecord
+from simulations.drills.roles import Role, aimed, cast, most_lost, named_roles
 from simulations.drills.routers import without_links
-from simulations.processes import DrillError
+from simulations.rehearsal.page import page
 from topology import Device, Link, ModelSpec, Site, Snapshot, partition
+from topology.scenario import FaultAction, Metric, TimedFault
 
 MODEL = ModelSpec("small", 30, 576, 9, 3, 64, 1536, 49152, True, "float32", 8192)
 NAMES = ("a", "b", "c", "d", "e")
@@ -32,11 +34,29 @@ def plan_of(sites):
     return partition(cluster(1 << 34, 0.0, sites), MODEL, {"stages": sites})
 
 
-def record(drill, answers, struck_s=10.0, sites=3):
-    plan = plan_of(sites)
-    found = DrillRecord(drill, cast(plan, "a"), plan, epoch=1, answers=answers, struck_s=struck_s)
-    found.ended(JobStatus("j", "small", "ready", "a", 2, 0, 0, "", "", plan_of(1).to_dict()))
+def status(sites, epoch, state="ready", **details):
+    return JobStatus("j", "small", state, "a", epoch, 0, 0, "", "", plan_of(sites).to_dict(), **details)
+
+
+def record(answer, victim="c", **last):
+    """A run in which `victim` is killed at 10 s, and the job goes from three sites to the first."""
+    fault = TimedFault(FaultAction.KILL, victim, (victim,), 10.0)
+    found = DrillRecord(cluster(1 << 34, 0.0, 3), status(3, 1), 0.0, [fault], [answer])
+    found.last = status(1, 2, **last)
     return found
+
+
+def answered(tokens, first_s=9.5, error=""):
+    return Answer([1, 2, 3], tokens, [first_s + n for n in range(len(tokens))], error=error, began_s=0.0)
+
+
+def failures(report):
+    return [*report.errors, *filter(None, report.checks.values())]
+
+
+@pytest.fixture(autouse=True)
+def at_twenty_seconds(monkeypatch):
+    monkeypatch.setattr(DrillRecord, "now_s", lambda self: 20.0)
 
 
 @pytest.mark.parametrize(("sites", "lost"), [(2, 1), (3, 1), (3, 2), (4, 1), (4, 2)])
@@ -67,46 +87,59 @@ def test_a_drill_of_routers_takes_no_other_kind_of_sites(wrong, capsys):
     assert "drills of routers and relays start sites of their own" in capsys.readouterr().err
 
 
-def test_every_drill_finds_its_sites_on_three():
-    for drill in DRILLS.values():
-        plan = partition(cluster(1 << 34, 0.0, 5), MODEL, {"stages": 3, **drill.constraints})
-        owner = plan.standbys[0].site if Role.MIRRORED in drill.harmed else "a"
-        check_cast(drill, cast(plan, owner), plan)
-        assert drill.lost < 3
+def test_every_file_is_a_scenario_that_expects_whole_answers_and_finds_its_sites_on_three():
+    for drill in map(read_drill, descriptions().keys() - CODED.keys()):
+        scenario = drill.scenario
+        plan = partition(cluster(1 << 34, 0.0, 5), MODEL, {"stages": 3, **scenario.jobs[0].constraints})
+        owner = plan.standbys[0].site if Role.MIRRORED in named_roles(scenario) else "a"
+        assert named_roles(scenario) <= cast(plan, owner).keys()
+        assert most_lost(scenario.faults) < 3
+        assert scenario.expectations[Metric.FAILED_REQUESTS] == 0 and set(drill.checks) <= CHECKS.keys()
 
 
-def test_victims_go_round_and_are_never_the_owner():
-    plan = plan_of(5)
-    assert {cast(plan, "a", turn)[Role.ANY] for turn in range(4)} == set("bcde")
-    assert Role.MIRRORED not in cast(plan, "a")
+@pytest.mark.parametrize(
+    ("name", "lost", "line"),
+    [
+        ("kill-two", 2, "kill -9 c, b"),
+        ("stop-workers", 0, "SIGSTOP of the workers at c/cpu0"),
+        ("rolling-restart", 1, "SIGTERM c"),
+        ("one-way", 1, "nothing passes on c -> a, b"),
+        ("narrow", 0, "1 Mbit/s to and from c"),
+        ("full-disk", 1, "the disk is full at a, b, c"),
+        ("kill-relay", 0, "kill -9 a relay"),
+    ],
+)
+def test_a_named_drill_is_a_timeline_for_roles(name, lost, line):
+    faults = read_drill(name).scenario.faults
+    first = aimed(faults[0], {"owner": "a", "other": "b", "last": "c", "relay": "c"}, "abc")
+    assert (most_lost(faults), described(first)[0]) == (lost, line)
+
+
+def test_a_file_keeps_its_own_constraints_and_the_common_load():
+    scenario = read_drill("stop-entry").with_job("m.gguf", {"standbys": 0, "context": 4096}, text=3000).scenario
+    (job,), (load,) = scenario.jobs, scenario.loads
+    assert (job.source, job.constraints) == ("m.gguf", {"standbys": 1, "context": 4096})
+    assert (load.site, load.streams, load.prompt_tokens, load.answer_tokens) == ("standby", 1, 3000, 64)
+
+
+def test_no_victim_is_the_owner():
+    roles = cast(plan_of(2), "a")
+    assert roles[Role.LAST] == "b" and roles.keys().isdisjoint({Role.OTHER, Role.MIRRORED, Role.STANDBY})
 
 
 def test_three_sites_do_for_a_mirror_unless_it_follows_the_owner():
-    plan = partition(cluster(1 << 34, 0.0, 3), MODEL, {"stages": 2, **DRILLS["kill-mirrored"].constraints})
+    plan = partition(cluster(1 << 34, 0.0, 3), MODEL, {"stages": 2, "standbys": 1, "mirror": True})
     (standby,) = plan.standbys
     followed = plan.ring[standby.stage]
     assert cast(plan, standby.site)[Role.MIRRORED] == followed
     assert Role.MIRRORED not in cast(plan, followed)
 
 
-def test_a_ring_that_is_too_small_for_a_drill_is_refused():
-    drill = DRILLS["kill-two"]
-    plan = plan_of(2)
-    with pytest.raises(DrillError, match=r"kill-two: .* has no site for another stage: give it more with --sites"):
-        check_cast(drill, cast(plan, "a"), plan)
-
-
-def test_the_stall_is_the_longest_wait_that_ended_after_the_first_step():
-    answer = ObservedRequest([1, 2, 3, 4, 5], [1, 2, 3, 4, 5], [5.0, 9.5, 9.5, 12.0, 12.5])
-    found = record(DRILLS["kill-stage"], [answer])
-    assert found.stall_s == 2.5
-    assert found.usual_s == 4.5
-    assert found.faults == []
-    found.events = [DrillEvent(10.0, "drill", "kill -9 c"), DrillEvent(9.0, "a", "c joined the mesh")]
-    assert found.timeline() == [
-        DrillEvent(10.0, "drill", "kill -9 c"),
-        DrillEvent(12.0, "client", "token 4, 2.50 s after the last"),
-    ]
+def test_the_pause_is_the_longest_wait_that_ended_after_the_fault():
+    answer = Answer([1, 2, 3, 4, 5], [1, 2, 3, 4, 5], [5.0, 9.5, 9.5, 12.0, 12.5], began_s=4.0)
+    report = record(answer).report("kill-stage", checks=["left"])
+    assert (report.passed, report.faults[0].pause_s) == (True, 2.5)
+    assert report.summary == "5 of 5 expectations met (on real peers)"
 
 
 @pytest.mark.parametrize(
@@ -121,61 +154,37 @@ def test_the_stall_is_the_longest_wait_that_ended_after_the_first_step():
     ],
 )
 def test_any_other_token_is_a_fault(tokens, error, fault):
-    answer = ObservedRequest([1, 2, 3], tokens, [9.5 + n for n in range(len(tokens))], error=error)
-    assert record(DRILLS["kill-stage"], [answer]).faults == ([fault] if fault else [])
-
-
-@pytest.mark.parametrize(("tokens", "sound"), [([1, 2], True), ([1, 3], False), ([1, 2, 3, 4], False)])
-def test_an_answer_that_is_broken_off_is_compared_as_far_as_it_came(tokens, sound):
-    assert (not ObservedRequest([1, 2, 3], tokens, broken_off=True).fault) == sound
-
-
-def test_a_turn_is_what_stages_and_links_took_before_the_first_step():
-    def turn(seconds, **counted):
-        stage = {"waiting_s": 0.0, "compute_s": seconds, "network_s": 0.0}
-        return {"stages": [stage, stage], "links": [{"seconds": 0.5}], **counted}
-
-    turns = [(5.0, turn(9.0)), (9.0, turn(0.25, drafted=3)), (12.0, turn(9.0, drafted=2))]
-    found = record(DRILLS["kill-stage"], [ObservedRequest([], turns=turns)])
-    assert (found.turn_s, found.counted("drafted")) == (1.0, 5)
-
-
-def test_the_page_escapes_what_sites_are_called():
-    found = record(DRILLS["kill-stage"], [ObservedRequest([1, 2], [1, 2], [9.0, 12.0])])
-    found.events = [DrillEvent(11.0, "<b>", "c & d")]
-    text = page({"drills": [summary(found.drill, [found])]})
-    assert "&lt;b&gt;" in text and "c &amp; d" in text and "<b>" not in text
-    assert "3.00" in text and "all as undisturbed" in text
-
-
-def test_a_drill_that_could_not_run_has_not_passed():
-    found = summary(DRILLS["kill-two"], [], "no site for another stage")
-    assert (found["passed"], found["error"], found["runs"]) == (False, "no site for another stage", [])
-    assert "FAILED" in page({"drills": [found]})
+    report = record(answered(tokens, error=error)).report("kill-stage")
+    assert (report.passed, failures(report)) == (not fault, [fault] if fault else [])
 
 
 def test_a_drill_that_came_too_late_has_not_passed():
-    found = record(DRILLS["kill-stage"], [ObservedRequest([1, 2], [1, 2], [1.0, 2.0])])
-    assert found.faults == ["no answer was under way when it happened"]
+    report = record(answered([1, 2, 3], first_s=1.0)).report("kill-stage")
+    assert (report.passed, failures(report)) == (False, ["no answer was under way when it happened"])
 
 
-def test_promises_hold_a_job_to_where_it_runs():
-    answer = ObservedRequest([1, 2], [1, 2], [9.0, 12.0])
-    (step,) = DRILLS["kill-owner"].steps
-    found = record(Drill("x", "", (step,), (left, stayed)), [answer])
-    assert found.faults == ["the job still uses a", "the job was deployed 1 times more, though nothing was lost"]
+def test_a_failed_step_or_job_fails_the_drill_in_its_text_and_on_its_page():
+    found = record(answered([1, 2, 3]), state="recovering")
+    found.problems.append("<b> does not leave")
+    report = found.report("leave")
+    assert (report.passed, failures(report)) == (False, ["<b> does not leave", "it is recovering"])
+    assert "FAIL  every step has succeeded\n        <b> does not leave" in str(report)
+    assert "leave on real peers" in page([report]) and "&lt;b&gt; does not leave" in page([report])
 
 
-def test_what_peers_tell_is_shown_once_by_who_knew_it_first():
-    lost, mended = {"who": "c", "text": "is lost"}, {"who": "m", "text": "recovering"}
-    told = {
-        "a": [{**lost, "at": 12.0}, {**mended, "text": "recovering: c is gone", "at": 11.0}],
-        "b": [{**lost, "at": 5.0}, {**lost, "at": 11.5}, {**mended, "at": 11.2}],
-    }
-    assert sorted(noticed(told, 10.0)) == [
-        DrillEvent(11.0, "a", "m recovering: c is gone"),
-        DrillEvent(11.5, "b", "c is lost"),
+def test_checks_hold_a_job_to_where_it_runs():
+    report = record(answered([1, 2, 3]), victim="a").report("x", checks=CHECKS)
+    assert failures(report) == [
+        "it still uses a",
+        "it was deployed 1 times more, though nothing was lost",
+        "the job tells of no recovery",
     ]
+
+
+@pytest.mark.parametrize(("replayed", "holds"), [(3, True), (50, False)])
+def test_a_mirror_spares_the_positions_of_a_stage(replayed, holds):
+    last = status(2, 2, recoveries=({"replayed": replayed, "cached": 150 - replayed},))
+    assert (not CHECKS["mirrored"][1](status(3, 1), last, set())) == holds
 
 
 def test_sites_are_regions_unless_a_file_says_otherwise(tmp_path):

@@ -7,9 +7,7 @@ import pytest
 import trio
 import trio.testing
 
-from simulations.drills.catalogue import DRILLS
-from simulations.drills.drill import Role
-from simulations.drills.faults import SpecialAction, SpecialFault, described, line_under
+from simulations.drills.faults import line_under
 from simulations.drills.injector import FleetInjector
 from simulations.drills.timeline import play_timeline
 from simulations.processes import DrillError
@@ -60,7 +58,7 @@ class PaperFleet:
         (fault("lose", "ab", is_link=True), "ab ba"),
         (fault("lose", "a", device="gpu0"), ""),
         (fault("kill", "a"), ""),
-        (SpecialFault(SpecialAction.MUTE, sites=("a",)), "ab ac"),
+        (fault("one_way", "abc", is_link=True), "ab ac"),
     ],
 )
 def test_a_fault_blocks_its_own_links_only(harm, blocked):
@@ -100,19 +98,3 @@ def test_a_timeline_overlaps_its_faults_and_goes_on_after_an_error(monkeypatch):
     trio.run(lambda: play_timeline(faults, FleetInjector(fleet), note=note, on_error=note), clock=clock)
     assert lines == [(1, "SIGSTOP a"), (5, "SIGTERM b"), (5, "b does not leave"), (11, "SIGCONT a")]
     assert fleet.sites == {"a": "runs", "b": "dead"}
-
-
-@pytest.mark.parametrize(
-    ("name", "lost", "line"),
-    [
-        ("kill-two", 2, "kill -9 c and b"),
-        ("stop-workers", 0, "SIGSTOP of the workers at c"),
-        ("rolling-restart", 1, "SIGTERM c"),
-        ("one-way", 1, "nothing comes from c"),
-        ("narrow", 0, "1 Mbit/s to and from c"),
-        ("full-disk", 1, "the disk is full at a"),
-    ],
-)
-def test_a_named_drill_is_a_timeline_for_roles(name, lost, line):
-    aimed = DRILLS[name].steps[0].aimed({Role.OWNER: "a", Role.OTHER: "b", Role.LAST: "c"})
-    assert (DRILLS[name].lost, described(aimed)[0]) == (lost, line)

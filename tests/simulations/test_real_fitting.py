@@ -4,7 +4,6 @@ import os
 import tempfile
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -76,7 +75,7 @@ def test_an_owner_that_is_cut_off_does_not_hide_its_successor():
     def status(owner, state):
         return JobStatus("id", "small", state, owner, 2, 0, 0, "", "", None)
 
-    watcher = Watcher(SimpleNamespace(sites="ab"), {"job": status("a", "ready")}, zero_s=0.0)
+    watcher = Watcher(None, "ab", {"job": status("a", "ready")}, zero_s=0.0)
     for owner, state in ("b", "recovering"), ("a", "recovering"), ("b", "ready"), ("a", "recovering"), ("b", "ready"):
         watcher.note_job(owner, status(owner, state))
     seen = [(job.owner, job.state) for job in watcher.observations.jobs]

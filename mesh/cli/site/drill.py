@@ -154,7 +154,7 @@ def run(
         record=record,
         earlier=earlier,
     )
-    _end(report, passed=all(drill["passed"] for drill in report["drills"]), json=json)
+    _end(report, passed=report["passed"], json=json)
 
 
 def _is_file(name: str) -> bool:

@@ -25,7 +25,7 @@ from simulations.drills.timeline import play_timeline
 from simulations.processes import DrillError, Fleet, wait_calibrated, wait_converged
 from simulations.rehearsal.child import Channel, child_process
 from simulations.rehearsal.observations import Observations
-from simulations.rehearsal.real.clients import Entry, send_load
+from simulations.rehearsal.real.clients import Entry, Manner, loads_running, send_load
 from simulations.rehearsal.real.fitting import fitted, on_loopback, unlinked_pairs
 from simulations.rehearsal.real.sites import emulated_links, fleet_of, own_environment, place_models
 from simulations.rehearsal.real.speeds import with_devices, with_own_formats, with_slowdown
@@ -66,24 +66,22 @@ def conduct(caller: Channel, scenario: MeshScenario, loopback: bool) -> tuple[Me
         fleet = stack.enter_context(fleet_of(scenario, links, folder / "models"))
         injector = stack.enter_context(contextlib.closing(FleetInjector(fleet, links)))
         clients = []
-        for number, load in enumerate(scenario.loads):
+        for load in scenario.loads:
             entry = Entry(fleet.address(load.site), fleet.token, links.client_spaces[load.site] if links else "")
-            clients.append(stack.enter_context(child_process(send_load, load, number, entry, scenario.duration_s)))
+            clients.append(stack.enter_context(child_process(send_load, load, entry, scenario.duration_s, Manner())))
         scenario = _prepared(scenario, fleet, caller.send)
         first = {job.name: _serve(job, files[job.name], fleet, caller.send) for job in scenario.jobs}
         caller.send("asking for the undisturbed answers")
         computed_s = []
         for load, client in zip(scenario.loads, clients, strict=True):
             client.send(first[load.job].id)
-            computed_s.append(client.receive())
+            computed_s.append(client.receive()[1])
         caller.send(f"playing the timeline, which takes {format_duration(scenario.duration_s)}")
-        zero_s = time.time()
-        for client in clients:
-            client.send(zero_s)
-        observations = trio.run(_play, scenario, injector, Watcher(fleet, first, zero_s), clients, caller.send)
+        watcher = Watcher(fleet, list(fleet.sites), first, time.time())
+        trio.run(_play, scenario, injector, watcher, clients, caller.send)
     jobs = tuple(_as_run(job, files[job.name], first[job.name]) for job in scenario.jobs)
     scenario = replace(scenario, jobs=jobs, assumptions=(*scenario.assumptions, _OF_REQUESTS))
-    return with_slowdown(scenario, computed_s), observations
+    return with_slowdown(scenario, computed_s), watcher.observations
 
 
 def _local_file(job: ScenarioJob) -> Path | None:
@@ -133,26 +131,14 @@ async def _play(
     watcher: Watcher,
     clients: Sequence[Channel],
     progress: Callable[[str], None],
-) -> Observations:
-    zero_s = trio.current_time()
-
+) -> None:
     def note(what: str) -> None:
-        progress(f"{trio.current_time() - zero_s:.0f} s: {what}")
+        progress(f"{time.time() - watcher.zero_s:.0f} s: {what}")
 
-    observations = watcher.observations
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(watcher.run)
+    async with loads_running(clients, watcher) as nursery:
         nursery.start_soon(partial(play_timeline, scenario.faults, injector, note=note, on_error=note))
         await trio.sleep(scenario.duration_s)
         note("waiting for the last answers")
-        for client in clients:
-            await trio.lowlevel.wait_readable(client.fileno())
-        nursery.cancel_scope.cancel()
-    observations.ended_s = trio.current_time() - zero_s
-    observations.members.sort()
-    requests = (request for client in clients for request in client.receive())
-    observations.requests = sorted(requests, key=lambda request: request.began_s)
-    return observations
 
 
 def _as_run(job: ScenarioJob, file: Path, status: JobStatus) -> ScenarioJob:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import trio
@@ -30,23 +30,23 @@ _STATES: Final = {
 
 
 class Watcher:
-    """Fills `observations`. `first` has each job's status by its name, at the Unix time `zero_s`."""
+    """Fills `observations` from `sites`. `first` has each job's status by its name, at the Unix time `zero_s`."""
 
-    def __init__(self, fleet: Fleet, first: Mapping[str, JobStatus], zero_s: float) -> None:
+    def __init__(self, fleet: Fleet, sites: Sequence[str], first: Mapping[str, JobStatus], zero_s: float) -> None:
         self._fleet = fleet
-        self._zero_s = zero_s
+        self.zero_s = zero_s
         self._names = {status.id: name for name, status in first.items()}
         self._latest = {status.id: status for status in first.values()}
         #: The pairs of a site and a job that the site holds its own.
         self._claims = {(status.owner, status.id) for status in first.values()}
         self._disk_bytes: dict[str, int] = {}
-        self._has_news = {site: trio.Event() for site in fleet.sites}
-        self.observations = Observations(jobs=[self._observed(status, 0.0) for status in first.values()])
+        self._has_news = {site: trio.Event() for site in sites}
+        self.observations = Observations(jobs=[observed_job(name, status, 0.0) for name, status in first.items()])
 
     async def run(self) -> None:
         """Watch every peer, also through its restarts, until cancelled."""
         async with trio.open_nursery() as nursery:
-            for site in self._fleet.sites:
+            for site in self._has_news:
                 nursery.start_soon(self._follow_events, site)
                 nursery.start_soon(self._poll, site)
 
@@ -64,8 +64,8 @@ class Watcher:
     def _note_event(self, site: str, event: Mapping[str, Any]) -> None:
         if "job" in event:
             self._has_news[site].set()
-        elif event["text"] in _STATES and event["at"] >= self._zero_s:
-            member = ObservedMember(event["at"] - self._zero_s, site, event["who"], _STATES[event["text"]])
+        elif event["text"] in _STATES and event["at"] >= self.zero_s:
+            member = ObservedMember(event["at"] - self.zero_s, site, event["who"], _STATES[event["text"]])
             if member not in self.observations.members:
                 self.observations.members.append(member)
 
@@ -100,7 +100,7 @@ class Watcher:
             return
         self._latest[status.id] = status
         if _change_of(status) != _change_of(before):
-            self.observations.jobs.append(self._observed(status, time.time() - self._zero_s))
+            self.observations.jobs.append(observed_job(self._names[status.id], status, time.time() - self.zero_s))
 
     def _note_disk(self, name: str, snapshot: mesh.Snapshot) -> None:
         disk = next((site.disk for site in snapshot.sites if site.name == name), None)
@@ -108,21 +108,23 @@ class Watcher:
         if (new_bytes := size_bytes - self._disk_bytes.setdefault(name, size_bytes)) > 0:
             self._disk_bytes[name] = size_bytes
             is_spare = all(status.condition == JobState.READY for status in self._latest.values())
-            at_s = time.time() - self._zero_s
+            at_s = time.time() - self.zero_s
             self.observations.transfers.append(ObservedTransfer(at_s, SOURCE, name, new_bytes, is_spare))
 
-    def _observed(self, status: JobStatus, at_s: float) -> ObservedJob:
-        return ObservedJob(
-            at_s=at_s,
-            job=self._names[status.id],
-            owner=status.owner,
-            state=status.condition,
-            detail=status.error or status.waiting_for or status.recovering_from,
-            plan=status.plan,
-            ready_standbys=status.standing_by,
-            fetching_at=_sites_in(status, "receiving"),
-            loading_at=_sites_in(status, "loading"),
-        )
+
+def observed_job(name: str, status: JobStatus, at_s: float) -> ObservedJob:
+    """The record of a job's status."""
+    return ObservedJob(
+        at_s=at_s,
+        job=name,
+        owner=status.owner,
+        state=status.condition,
+        detail=status.error or status.waiting_for or status.recovering_from,
+        plan=status.plan,
+        ready_standbys=status.standing_by,
+        fetching_at=_sites_in(status, "receiving"),
+        loading_at=_sites_in(status, "loading"),
+    )
 
 
 def _sites_in(status: JobStatus, step: str) -> tuple[str, ...]:
