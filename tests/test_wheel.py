@@ -51,6 +51,10 @@ def test_the_catalog_of_short_names_is_in_it(names):
     assert {"mesh/names/catalog.toml", "mesh/names/shapes.toml", "topology/hardware/devices.toml"} <= set(names)
 
 
+def test_the_files_of_named_drills_are_in_it(names):
+    assert {f"simulations/drills/scenarios/{name}.toml" for name in ("_common", "kill-stage")} <= set(names)
+
+
 def test_the_page_is_in_it_with_the_licences_of_what_others_wrote(names):
     static = ROOT / "mesh" / "daemon" / "dashboard" / "static"
     files = {str(path.relative_to(ROOT)) for path in static.rglob("*") if path.is_file()}
