@@ -41,7 +41,7 @@ def test_the_example_gives_its_mesh_load_faults_and_expectations():
     scenario = read_scenario(EXAMPLE)
     dub, fra, office = scenario.snapshot.sites
     assert [device.name for device in dub.devices] == ["gpu0", "gpu1", "gpu2", "gpu3"]
-    assert (fra.region, fra.ggml_shards, fra.local_bandwidth) == ("eu-central-1", True, 240e9)
+    assert (fra.region, fra.local_bandwidth) == ("eu-central-1", 240e9)
     assert (office.disk.spare_room_bytes, office.disk.hub_bandwidth) == (250e9, 62.5e6)
     links = links_of(scenario)
     assert (links["office", "fra"].rtt_s, links["office", "fra"].bandwidth) == (0.088, 6.25e6)

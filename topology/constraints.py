@@ -82,7 +82,7 @@ CODES: Final = {"bfloat16": 2.0, DEFAULT_CODE: 1 + 4 / 128, "int8": 1 + 4 / 128,
 REGION, SITE, DEVICE = LEVELS = ("region", "site", "device")
 #: The default of `max_pause_s`.
 DEFAULT_PAUSE_S: Final = 20.0
-#: The constraints that state a job's goal. Release 0.5 refuses them, so records keep them beside the others.
+#: The constraints that state a job's goal.
 GOAL_KEYS: Final = ("survive", "max_pause_s")
 #: Bounds of `priority`.
 PRIORITIES: Final = (-100, 100)
@@ -234,7 +234,7 @@ class Constraints:
             if value != f.default:
                 document[f.name] = list(value) if isinstance(value, tuple) else value
         if not self.mirror and document.pop("auto_mirror", None) is False:
-            document["mirror"] = False  # the key that clients of 0.1.0 know too
+            document["mirror"] = False  # as users write it
         return cast(ConstraintsDict, document)
 
     @property

@@ -6,7 +6,7 @@ document of an earlier one may have fewer keys.
 
 # Annotations are not postponed here, because `NotRequired` within a string has no effect at run time.
 from collections.abc import Sequence
-from typing import Any, NotRequired, TypedDict
+from typing import NotRequired, TypedDict
 
 
 class ConstraintsDict(TypedDict, total=False):
@@ -81,19 +81,6 @@ class ShardingDict(TypedDict):
     why_replicated: str
 
 
-class FormatDict(TypedDict):
-    """The fields of `topology.model.Format` that release 0.1 knows."""
-
-    name: str
-    own: bool
-    layer_bytes: int
-    embedding_bytes: int
-    head_bytes: int
-    stage_bytes: int
-    backend: str
-    cached_bytes: int
-
-
 class LayerWeightsDict(TypedDict):
     """The fields of `topology.layer_sizes.LayerWeights`."""
 
@@ -118,19 +105,26 @@ class SlidingLayersDict(TypedDict):
     widths: Sequence[int]
 
 
-class FormatDetailsDict(TypedDict):
-    """The other fields of `topology.model.Format`."""
+class FormatDict(TypedDict):
+    """The fields of `topology.model.Format`."""
 
+    name: str
+    own: bool
+    layer_bytes: int
+    embedding_bytes: int
+    head_bytes: int
+    stage_bytes: int
+    backend: str
+    cached_bytes: int
     expert_bytes: int
     dense_bytes: int
     quantised_cache: bool
-    new: bool
     sharding: ShardingDict | None
     no_sharding: str
     host_table_bytes: int
-    layer_weights: NotRequired[LayerWeightsDict]
-    sliding: NotRequired[SlidingLayersDict]
-    groups: NotRequired[bool]
+    layer_weights: LayerWeightsDict | None
+    sliding: SlidingLayersDict | None
+    groups: bool
 
 
 class AttentionDict(TypedDict):
@@ -147,7 +141,7 @@ class PackingDict(TypedDict):
     method: str
     weight_bytes: float
     int4: bool
-    layer_bytes: NotRequired[Sequence[int]]
+    layer_bytes: Sequence[int]
 
 
 class DraftingDict(TypedDict):
@@ -218,27 +212,23 @@ class ModelSpecDict(TypedDict):
     boundary_elements: int
     boundary_exact_bytes: int
     boundary_has_tokens: bool
-    new_family: bool
     state_bytes: int
     vision_elements: int
     no_vision: str
     head: DraftHeadSpecDict | None
     no_head: str
     only_head: bool
-    protocol: int
     has_projector: bool
     adapters: Sequence[AdapterSpecDict]
     only_adapter: bool
-    cache_margin: NotRequired[int]
-    state_margin_bytes: NotRequired[int]
-    attention: NotRequired[AttentionDict]
-    layer_weights: NotRequired[LayerWeightsDict]
-    layer_caches: NotRequired[LayerCachesDict]
-    guess: NotRequired[str]
-    windows: NotRequired[SlidingLayersDict]
-    has_few_states: NotRequired[bool]
-    #: One item for each of the `formats`.
-    format_details: Sequence[FormatDetailsDict]
+    cache_margin: int
+    state_margin_bytes: int
+    attention: AttentionDict | None
+    layer_weights: LayerWeightsDict | None
+    layer_caches: LayerCachesDict | None
+    guess: str
+    windows: SlidingLayersDict | None
+    has_few_states: bool
 
 
 class ShardDict(TypedDict):
@@ -410,7 +400,7 @@ class HeldDict(TypedDict):
 
 
 class DecodingDict(TypedDict):
-    """The fields of `topology.snapshot.Decoding`. A snapshot has the optional ones under its `extensions`."""
+    """The fields of `topology.snapshot.Decoding`."""
 
     layer_s: float
     row_s: float
@@ -418,7 +408,7 @@ class DecodingDict(TypedDict):
     together: float
     waking_s: float
     flops: float
-    launch_s: NotRequired[float]
+    launch_s: float
 
 
 class GpuGroupDict(TypedDict):
@@ -431,7 +421,7 @@ class GpuGroupDict(TypedDict):
 
 
 class DeviceDict(TypedDict):
-    """The fields of `topology.snapshot.Device`. A snapshot has the optional ones under its `extensions`."""
+    """The fields of `topology.snapshot.Device`."""
 
     name: str
     kind: str
@@ -447,16 +437,36 @@ class DeviceDict(TypedDict):
     held: Sequence[HeldDict]
     decoding: dict[str, DecodingDict]
     preliminary: bool
-    shared_memory: NotRequired[bool]
-    host: NotRequired[str]
-    quantised_cache: NotRequired[bool]
-    whole_models: NotRequired[bool]
-    no_adapters: NotRequired[bool]
-    group: NotRequired[GpuGroupDict | None]
+    shared_memory: bool
+    host: str
+    quantised_cache: bool
+    whole_models: bool
+    no_adapters: bool
+    group: GpuGroupDict | None
+
+
+class ModelCopyDict(TypedDict):
+    """The fields of `topology.snapshot.ModelCopy`."""
+
+    model: str
+    layers: Sequence[Sequence[int]]
+    size_bytes: int
+    total_bytes: int
+    is_at_hub: bool
+
+
+class DiskDict(TypedDict):
+    """The fields of `topology.snapshot.Disk`."""
+
+    copies: Sequence[ModelCopyDict]
+    room_bytes: int | None
+    spare_room_bytes: int
+    shares_spares: bool
+    hub_bandwidth: float | None
 
 
 class SiteDict(TypedDict):
-    """The fields of `topology.snapshot.Site` that release 0.1 knows."""
+    """The fields of `topology.snapshot.Site`."""
 
     name: str
     region: str
@@ -467,6 +477,10 @@ class SiteDict(TypedDict):
     price_per_hour: float
     relays: bool
     drained: bool
+    lossless: bool
+    relay_bandwidth: float
+    disk: DiskDict | None
+    host_sum_bandwidth: float
 
 
 class LinkDict(TypedDict):
@@ -502,7 +516,5 @@ class SnapshotDict(TypedDict):
     sites: Sequence[SiteDict]
     links: Sequence[LinkDict]
     notes: NotRequired[Sequence[PathNoteDict]]
-    #: By site, the fields that release 0.1 does not know, where they are set: see `topology.compat`.
-    extensions: NotRequired[dict[str, dict[str, Any]]]
     #: The version of the document's format.
     version: int

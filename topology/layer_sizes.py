@@ -1,14 +1,13 @@
 """The sizes of a model's layers, one by one, for a model whose layers differ. Plain data.
 
-A `ModelSpec` without these tables has equal layers. With them, its other fields still describe the largest layer,
-because speeds are computed from that, and because release 0.5 skips the tables.
+A `ModelSpec` without these tables has equal layers. With them, its other fields still describe one layer, because
+speeds are computed from that.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import accumulate
 from typing import Final
 
 #: A worker of llama.cpp computes so many rows at once, holds so many sequences at most, and pads caches to this.
@@ -98,10 +97,9 @@ def window_positions(window: int, sequences: int, whole: int) -> int:
     return min(whole, -(-(window * sequences + _BATCH_ROWS) // _PADDING) * _PADDING)
 
 
-def mean_and_margin(sizes: Sequence[int]) -> tuple[int, int]:
-    """The mean of layers' sizes, rounded up, and the most by which any run of them exceeds as many mean layers."""
-    mean = -(-sum(sizes) // len(sizes))
-    return mean, max(accumulate(sizes, lambda excess, size: max(excess + size - mean, 0), initial=0))
+def mean_size(sizes: Sequence[int]) -> int:
+    """The mean of layers' sizes, rounded up."""
+    return -(-sum(sizes) // len(sizes))
 
 
 def _differ(*columns: Sequence[int]) -> bool:

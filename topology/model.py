@@ -13,10 +13,10 @@ from dataclasses import asdict, dataclass, replace
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, cast
 
-from topology.compat import split_formats, whole_formats
 from topology.dictionaries import ModelSpecDict
 from topology.documents import read_document
 from topology.layer_sizes import LayerCaches, LayerWeights, SlidingLayers
+from topology.stored import present_model
 
 #: Bytes of one element, by torch's dtype name.
 DTYPE_BYTES = {"float32": 4, "bfloat16": 2, "float16": 2}
@@ -171,12 +171,10 @@ class Format:
     cached_bytes: int = CACHED_BYTES
     #: The part of `layer_bytes` that is routed experts, which may be offloaded to host memory.
     expert_bytes: int = 0
-    #: The total size of the dense layers in a mixture-of-experts model. It counts only without `layer_weights`.
+    #: Only in a format that was stored without `layer_weights`: the dense layers of a mixture-of-experts model.
     dense_bytes: int = 0
     #: Whether the KV cache can be in `QUANTISED_CACHE`.
     quantised_cache: bool = False
-    #: Has no effect. Release 0.2 set it for formats that 0.1.0 refuses.
-    new: bool = False
     #: None if a stage in this format is on one device. `no_sharding` may then say why.
     sharding: Sharding | None = None
     no_sharding: str = ""
@@ -361,8 +359,6 @@ class ModelSpec:
     boundary_exact_bytes: int = 0
     #: Whether a row has the token's id or its embedding, so that every stage can read the text.
     boundary_has_tokens: bool = False
-    #: Has no effect. Release 0.2 set it for families that 0.1.0 lacks.
-    new_family: bool = False
     #: Bytes of one sequence's recurrent state in the layer that has the largest; 0 for a model of attention alone.
     state_bytes: int = 0
     #: The weights and the working memory of a vision encoder, in elements of `dtype`. It runs beside rank 0 of the
@@ -376,18 +372,15 @@ class ModelSpec:
     no_head: str = ""
     #: Whether the files hold only `head`. `hidden`, `vocab` and `layers` are then what that needs of its model.
     only_head: bool = False
-    #: The protocol that a site must speak to hold a stage of the model, or to own its job; 0 if any does. Only peers
-    #: of 0.3 read it.
-    protocol: int = 0
     #: Whether the vision encoder is a GGUF file (`mmproj`), which llama.cpp runs. PyTorch runs any other.
     has_projector: bool = False
     #: The LoRA adapters that requests may choose, by their place here. The sizes of `formats` include them.
     adapters: tuple[AdapterSpec, ...] = ()
     #: Whether the files hold only the one of `adapters`. `hidden` and `layers` are then what that needs of its model.
     only_adapter: bool = False
-    #: In a hybrid GGUF model only some layers attend, and only some have a state. `head_dim` and `state_bytes` are then
-    #: those of the mean layer, and these are the most by which any run of layers exceeds as many mean ones: in elements
-    #: of a position in the KV cache, and in bytes of a sequence's states. They count only without `layer_caches`.
+    #: Only in a model that release 0.5 stored, which has no `layer_caches`. If its `head_dim` and `state_bytes` are
+    #: those of the mean layer, these are the most by which any run of layers exceeds as many mean ones: in elements of
+    #: a position in the KV cache, and in bytes of a sequence's states.
     cache_margin: int = 0
     state_margin_bytes: int = 0
     #: None stands for `heads` of `head_dim` that attend to every position.
@@ -431,12 +424,6 @@ class ModelSpec:
         return self.layer_caches if self.layer_caches and self.layer_caches.describes(self.layers) else None
 
     @property
-    def needs_new_workers(self) -> bool:
-        """Whether a worker of release 0.5 could need more memory than a plan of this model grants it."""
-        has_tables = self.layer_weights or self.layer_caches or (self.packing and self.packing.layer_bytes)
-        return self.has_short_caches or (bool(has_tables) and not self.no_pytorch)
-
-    @property
     def has_drafter(self) -> bool:
         """Whether a draft model or a draft head runs with the model."""
         return self.drafting is not None or self.head is not None
@@ -458,17 +445,12 @@ class ModelSpec:
         return max([min(self.heads, self.intermediate), *in_ggml])
 
     @property
-    def needs_protocol_2(self) -> bool:
-        """Whether the model is beyond release 0.1.0. Only for programs that were written against 0.2."""
-        return self.new_family or bool(self.boundary_elements or self.boundary_exact_bytes or self.vision_elements)
-
-    @property
     def packed(self) -> bool:
         """Whether PyTorch keeps a quantised checkpoint's weights packed instead of dequantising them."""
         return self.packing is not None and self.bytes_per_parameter is not None
 
     def for_llama_cpp(self, why: str) -> ModelSpec:
-        """A copy that only llama.cpp of protocol 3 computes, with each stage on one device.
+        """A copy that only llama.cpp computes, with each stage on one device.
 
         Args:
             why: The reason, which users read if they ask for PyTorch or for shards.
@@ -477,7 +459,7 @@ class ModelSpec:
             The restricted copy.
         """
         formats = tuple(replace(each, sharding=None, no_sharding=why) for each in self.formats if each.backend == GGML)
-        return replace(self, formats=formats, no_pytorch=self.no_pytorch or why, protocol=3)
+        return replace(self, formats=formats, no_pytorch=self.no_pytorch or why)
 
     def with_adapters(self, adapters: Sequence[AdapterSpec]) -> ModelSpec:
         """Add LoRA adapters, which only llama.cpp computes.
@@ -674,19 +656,7 @@ class ModelSpec:
         Returns:
             Plain values that `json.dumps` accepts.
         """
-        document = {**asdict(self), "adapters": [asdict(each) for each in self.adapters]}
-        if not (self.cache_margin or self.state_margin_bytes):  # other models keep their documents of release 0.4
-            del document["cache_margin"], document["state_margin_bytes"]
-        _keep_if_set(document, "attention", "layer_weights", "layer_caches", "guess", "windows", "has_few_states")
-        for form in document["formats"]:
-            _keep_if_set(form, "layer_weights", "sliding", "groups")
-        if self.packing is not None:
-            _keep_if_set(document["packing"], "layer_bytes")
-        if self.head is not None:
-            document["head"]["taps"] = list(self.head.taps)
-        return cast(
-            ModelSpecDict, {**document, **split_formats(document["formats"]), "group_starts": list(self.group_starts)}
-        )
+        return cast(ModelSpecDict, _with_lists(asdict(self)))
 
     @classmethod
     def from_dict(cls, document: Mapping[str, Any]) -> ModelSpec:
@@ -702,20 +672,14 @@ class ModelSpec:
             KeyError: A required key is missing.
             TypeError: A value has the wrong type.
         """
-        return read_document({**document, "formats": whole_formats(document)}, cls)
-
-
-def _keep_if_set(document: dict[str, Any], *keys: str) -> None:
-    """Remove those of the keys that are empty, so that most models keep the documents of earlier releases."""
-    for key in keys:
-        if value := document.pop(key):
-            document[key] = _with_lists(value)
+        return read_document(present_model(document), cls)
 
 
 def _with_lists(value: Any) -> Any:
+    """`value` with lists for its tuples, so that it equals what is read back from JSON."""
     if isinstance(value, dict):
         return {key: _with_lists(item) for key, item in value.items()}
-    return list(value) if isinstance(value, tuple) else value
+    return list(map(_with_lists, value)) if isinstance(value, tuple) else value
 
 
 @lru_cache(maxsize=64)  # the planner calls this for every size that it computes

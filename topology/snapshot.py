@@ -14,10 +14,10 @@ from importlib import import_module
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from topology.compat import EXTENSIONS, extended_sites, take_extensions
 from topology.dictionaries import SnapshotDict
 from topology.documents import read_document
 from topology.errors import abridged
+from topology.stored import extended_sites
 from topology.versions import DOCUMENT_VERSION, check_version
 
 if TYPE_CHECKING:
@@ -212,18 +212,12 @@ class Site:
     relays: bool = False
     #: Whether the site is about to shut down and takes no new shards.
     drained: bool = False
-    #: Has no effect. Release 0.2 set it for sites of 0.1.0.
-    widens: bool = False
-    #: Whether it runs tensor-parallel shards of llama.cpp. Every live site does, but none in a snapshot of 0.2.
-    ggml_shards: bool = False
     #: Whether its links get no `topology.constraints.DEFAULT_CODE`, as when it emulates distance.
     lossless: bool = False
     #: The bytes/s that it relays at most, for all pairs together; 0 if unknown.
     relay_bandwidth: float = 0.0
     #: None if nothing is known of it. Its devices' `held` then say which layers it has.
     disk: Disk | None = None
-    #: Whether it runs release 0.5 or before, whose workers need more memory (`topology.search.older_workers`).
-    older_workers: bool = False
     #: The bytes/s of an all-reduce between two of its workers that passes the host's memory, as all do but NCCL's and
     #: those of a `GpuGroup`. 0 if unknown: `local_bandwidth` then counts.
     host_sum_bandwidth: float = 0.0
@@ -315,8 +309,7 @@ class Snapshot:
 
     sites: tuple[Site, ...]
     links: tuple[Link, ...]
-    #: For display only; the planner ignores them. They are not fields of `Link`, because 0.1.0 clients would reject
-    #: that.
+    #: For display only; the planner ignores them.
     notes: tuple[PathNote, ...] = field(default=(), compare=False)
 
     def __post_init__(self) -> None:
@@ -499,7 +492,7 @@ class Snapshot:
         return Snapshot(tuple(sites), self.links)
 
     def to_dict(self) -> SnapshotDict:
-        """A JSON document, the inverse of `from_dict`. Release 0.1.0 reads it too: see `topology.compat`.
+        """A JSON document, the inverse of `from_dict`.
 
         Returns:
             Plain values that `json.dumps` accepts.
@@ -508,8 +501,6 @@ class Snapshot:
         links = tuple({name: getattr(link, name) for name in _OF_LINK} for link in self.links)
         sites = tuple(asdict(site) for site in self.sites)
         document: dict[str, Any] = {"version": DOCUMENT_VERSION, "sites": sites, "links": links}
-        if extensions := take_extensions((site["name"], site) for site in sites):
-            document[EXTENSIONS] = extensions
         return cast(SnapshotDict, {**document, "notes": tuple(map(asdict, self.notes))} if self.notes else document)
 
     @classmethod
@@ -517,7 +508,7 @@ class Snapshot:
         """Rebuild a snapshot from its JSON document.
 
         Args:
-            document: The output of `to_dict` or of `mesh topology --json`. Unknown keys are skipped.
+            document: The output of `to_dict`. Unknown keys are skipped.
 
         Returns:
             The snapshot.

@@ -65,7 +65,7 @@ def _node(snapshot: Snapshot, model: ModelSpec, shard: Shard, name: str) -> Node
     for site in (site for site in snapshot.sites if site.name == shard.site):
         for device in (device for device in site.devices if device.name == device_of(name)):
             ample = replace(device, memory_bytes=_AMPLE_BYTES, free_bytes=_AMPLE_BYTES)
-            node = node_of(replace(site, ggml_shards=True), ample, model, reserve=False, notes=[], dtype=held)
+            node = node_of(site, ample, model, reserve=False, notes=[], dtype=held)
             if node is not None:
                 return node
     raise TopologyError(f"the snapshot has no device {shard.site}/{name} that computes in {held}")

@@ -21,7 +21,6 @@ from topology.errors import ConstraintError, NoFeasiblePlan
 from topology.model import GGML, QUANTISED_CACHE, ModelSpec
 from topology.plan import Plan
 from topology.search.formats import backend_choices
-from topology.search.older_workers import ways_to_count
 from topology.search.packing import variants
 from topology.search.short_caches import with_whole_or_short_caches
 from topology.search.vision import encoder_reason, with_and_without_encoder
@@ -49,8 +48,7 @@ def first_that_fits(
 
     refusals: dict[tuple[int, float], NoFeasiblePlan] = {}
     for kind in with_and_without_encoder(model, requested, previous):
-        forms = variants(snapshot, kind, requested, previous)
-        for variant in (counted for form in forms for counted in ways_to_count(snapshot, form)):
+        for variant in variants(snapshot, kind, requested, previous):
             try:
                 plan = with_or_without_head(with_any_caches, variant, requested, previous)
             except NoFeasiblePlan as refusal:

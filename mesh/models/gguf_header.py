@@ -60,8 +60,6 @@ class Header:
     tensors: dict[str, GgufTensorInfo]
     #: The file offset of the first tensor.
     data: int
-    #: Whether the file is in ollama's layout, so that these are not the stored fields and names (`gguf_ollama`).
-    is_translated: bool = False
 
 
 def read_header(path: Path, stream: BinaryIO | None = None) -> Header:
@@ -125,7 +123,7 @@ class _Reader:
         if translated := gguf_ollama.translate(fields, {name: each.shape for name, each in placed.items()}):
             fields, names = translated
             placed = {name: placed[stored] for name, stored in names.items()}
-        return Header(self._path, fields, placed, first, is_translated=bool(translated))
+        return Header(self._path, fields, placed, first)
 
     def _tensor(self) -> tuple[str, int, tuple[int, ...], int]:
         name = self._string()

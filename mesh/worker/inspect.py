@@ -234,19 +234,14 @@ def _inspect_adapter(path: Path, config: Mapping[str, Any], part: Path, kept: Pa
 def _describe_gguf(
     headers: Sequence[Header], head: Header | None, path: Path, part: Path, config: dict[str, Any] | None = None
 ) -> tuple[ModelSpec, Mapping[str, Any]]:
-    """Return the spec and the config.json of GGUF files. `config` is the one that they were given before, if any."""
-    if is_ollamas(headers[0].fields, headers[0].tensors):
-        raise ModelError(f"{headers[0].path} {REFUSAL}")
-    spec, settings = _describe_by_kind(headers, head, path, part, config)
-    return replace(spec, protocol=3) if headers[0].is_translated else spec, settings  # 0.2 does not translate
+    """Return the spec and the config.json of GGUF files. `config` is the one that they were given before, if any.
 
-
-def _describe_by_kind(
-    headers: Sequence[Header], head: Header | None, path: Path, part: Path, config: dict[str, Any] | None
-) -> tuple[ModelSpec, Mapping[str, Any]]:
-    """Describe a decoder that PyTorch computes too, a draft head, an encoder, or a decoder for llama.cpp alone."""
+    They are a decoder that PyTorch computes too, a draft head, an encoder, or a decoder for llama.cpp alone.
+    """
     from mesh.worker.backends.ggml.projector_spec import with_projector
 
+    if is_ollamas(headers[0].fields, headers[0].tensors):
+        raise ModelError(f"{headers[0].path} {REFUSAL}")
     check_classifier(headers)
     if not is_head_file(headers, head) and not untranslated(headers[0]):
         config = config or config_of(headers)

@@ -64,15 +64,12 @@ def test_topology_shows_the_matrix(run):
     assert matrix["berlin"] == ["-", "~181.0", "25.1"] and matrix["lima"] == ["x", "-", "?"]
 
 
-def test_the_topology_as_json_is_a_cluster_file_and_a_snapshot(run):
+def test_the_topology_as_json_is_a_cluster_file_with_its_defaults(run):
     document, plain = json.loads(run("topology", "--json")[1]), json.loads(json.dumps(cluster_document(SNAPSHOT)))
     assert read_cluster(document) == read_cluster(plain)
-    assert Snapshot.from_dict(document) == SNAPSHOT
-    assert {"source", "from", "rtt_s", "rtt_ms", "loss", "via"} <= set(document["links"][0])
-    document["links"][0]["rtt_ms"] = 7
-    assert read_cluster(document)[0].links[0].rtt_s == 0.007
+    assert {"from", "rtt_ms", "loss", "via"} <= set(document["links"][0]) and "source" not in document["links"][0]
     with pytest.raises(TypeError, match="a cluster file, not a snapshot"):
-        Snapshot.from_dict(plain)
+        Snapshot.from_dict(document)
 
 
 def test_a_running_mesh_and_its_file_export_the_same_graphml(run, tmp_path):

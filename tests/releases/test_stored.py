@@ -46,6 +46,8 @@ from topology.files.document import FormatError
 
 PINS = {path.parent.name: json.loads(path.read_text()) for path in sorted(Path(__file__).parent.glob("*/stored.json"))}
 LAST = "1cbf9761"
+#: Keys of a stored model that are not written any more. They may be missing only where they held nothing.
+EMPTY = [("new_family", False), ("protocol", 0), ("format_details", [])]
 UPGRADE = r"^[^\n]*has format 2, and [^\n]* reads up to 1: upgrade Isthmus$"
 
 
@@ -69,7 +71,7 @@ def read(old, name):
 def within(part, whole):
     """Whether `whole` has everything that `part` has."""
     if isinstance(part, dict):
-        return all(key in whole and within(value, whole[key]) for key, value in part.items())
+        return all(within(each, whole[key]) if key in whole else (key, each) in EMPTY for key, each in part.items())
     if isinstance(part, list):
         return len(part) == len(whole) and all(map(within, part, whole, strict=True))
     return part == whole

@@ -91,7 +91,7 @@ def shardable(model):
     return replace(model, formats=(replace(form, sharding=sharding),))
 
 
-TWO_CARDS = joined(replace(desktop("a", card(), card("cuda1")), ggml_shards=True))
+TWO_CARDS = joined(desktop("a", card(), card("cuda1")))
 
 
 @pytest.mark.parametrize(
@@ -249,10 +249,8 @@ def test_a_tpu_chip_is_all_free_for_the_job_that_has_it():
     assert freed.free_bytes == chip.memory_bytes
 
 
-def test_formats_travel_with_the_fields_that_the_first_release_knows():
+def test_formats_travel_in_documents():
     document = GPT_OSS_120B.to_dict()
-    known = {"name", "own", "layer_bytes", "embedding_bytes", "head_bytes", "stage_bytes", "backend", "cached_bytes"}
-    assert [set(each) for each in document["formats"]] == [known]
     assert ModelSpec.from_dict(json.loads(json.dumps(document))) == GPT_OSS_120B
 
 

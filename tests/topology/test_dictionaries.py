@@ -27,16 +27,14 @@ def test_documents_have_the_declared_keys_and_types_before_and_after_json():
             assert type(document) is dict and adapter.validate_python(document, strict=True) == document
 
 
-def test_the_reasons_in_a_document_print_one_a_line_as_in_release_0_4():
+def test_the_reasons_in_a_document_print_one_a_line():
     planned = replace(partition(near(peer("a")), MODEL), why=("one site fits", "it is the fastest"))
     assert str(planned.to_dict()["why"]) == "one site fits\nit is the fastest"
 
 
 @pytest.mark.parametrize("module", [constraints, model, plan, snapshot])
 def test_every_field_has_a_declared_key(module):
-    # Some of their fields travel under `format_details` or `extensions`.
-    split = {model.Format, snapshot.Site, snapshot.Disk, snapshot.ModelCopy}
-    kinds = {kind for kind in vars(module).values() if isinstance(kind, type) and is_dataclass(kind)} - split
+    kinds = {kind for kind in vars(module).values() if isinstance(kind, type) and is_dataclass(kind)}
     assert kinds
     for kind in kinds:
         declared = getattr(dictionaries, f"{kind.__name__}Dict")

@@ -173,15 +173,6 @@ def test_a_mesh_too_large_to_solve_exactly_gets_shards_too(model: ModelSpec) -> 
     assert widths(planned(near(*map(peer, "abcdefgh")), model)) == [8]
 
 
-def test_a_site_in_a_snapshot_of_an_earlier_release_holds_no_shards() -> None:
-    snapshot = near(*TWO.sites, replace(peer("c"), ggml_shards=False))
-    plan = planned(snapshot, standbys=1)
-    assert plan.sites == ("a", "b")
-    assert plan.standbys[0].whole is not None
-    assert "upgrade c" in str(planned(snapshot.without({"b"})).why)
-    assert Snapshot.from_dict(snapshot.to_dict()) == snapshot
-
-
 @pytest.mark.parametrize("model", [MODEL, UNCUT])
 @pytest.mark.parametrize("asked", [{}, {"shards": 3}])
 def test_the_survivors_of_a_lost_rank_go_on_in_the_same_format(model: ModelSpec, asked: dict[str, int]) -> None:
@@ -292,7 +283,7 @@ def test_a_draft_head_on_one_device_is_weighed_against_shards_without_it(chance:
 def test_gpus_get_no_shards_if_their_measured_stops_take_the_gain(launch_s: float, shards: int) -> None:
     decoding = {"ggml q4_k": Decoding(5e-5, 0.0, 7e9, flops=60e9, launch_s=launch_s)}
     gpu = replace(peer("a").devices[0], name="mps0", kind="mps", decoding=decoding)
-    assert len(planned(near(*(site(name, gpu, ggml_shards=True) for name in "ab"))).shards) == shards
+    assert len(planned(near(*(site(name, gpu) for name in "ab"))).shards) == shards
 
 
 @pytest.mark.parametrize(("rtt_ms", "bandwidth", "measured_ms"), [(0.1, 10 * GBIT, 22), (2, GBIT, 75)])

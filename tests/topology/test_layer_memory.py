@@ -25,9 +25,9 @@ MIB = 1 << 20
 WORKING_BYTES = 950_000
 
 
-def box(name: str, count: int, **traits) -> Snapshot:
+def box(name: str, count: int) -> Snapshot:
     devices = tuple(named_device(name, f"gpu{number}") for number in range(count))
-    return Snapshot((Site("box", "", devices, **traits),), ())
+    return Snapshot((Site("box", "", devices),), ())
 
 
 @pytest.mark.parametrize(
@@ -111,19 +111,11 @@ def test_experts_in_host_memory_are_those_of_the_layers_that_leave(name):
     assert size_bytes < shard.memory_bytes + shard.host_bytes < size_bytes + max(experts)
 
 
-def test_a_site_of_the_last_release_is_granted_what_its_pytorch_worker_wants():
-    model = catalog_shape("glm-4.5-air")
-    as_largest = replace(model, layer_weights=None, layer_caches=None)
-    older = partition(box("H200", 2, older_workers=True), model)
-    assert older.stages == partition(box("H200", 2), as_largest).stages
-    assert sum(partition(box("H200", 2), model).memory_bytes.values()) < sum(older.memory_bytes.values())
-
-
-def test_sizes_by_layer_travel_in_documents_and_only_add_keys():
+def test_sizes_by_layer_travel_in_documents_and_save_memory():
     model = catalog_shape("qwen3.5:35b:Q4_K_M")
     document = json.loads(json.dumps(model.to_dict()))
     assert ModelSpec.from_dict(document) == model and document == model.to_dict()
-    del document["layer_weights"], document["layer_caches"], document["format_details"][0]["layer_weights"]
+    del document["layer_weights"], document["layer_caches"], document["formats"][0]["layer_weights"]
     exact, earlier = (
         partition(box("RTX 4090", 2), spec, {"stages": 2}) for spec in (model, ModelSpec.from_dict(document))
     )
@@ -157,8 +149,3 @@ def test_a_running_job_keeps_its_windows_and_they_do_not_grow_with_its_context()
     assert partition(box("H100", 1), short.model, LONG, previous=short).model.windows == short.model.windows
     longer = resized(short, CacheSize(65536, 1))
     assert longer.shards[0].spare_bytes == 10 * 32768 * 2 * 16 * 128 * 2  # the layers that attend to the whole text
-
-
-def test_a_site_of_the_last_release_gets_no_short_caches():
-    with pytest.raises(NoFeasiblePlan, match="memory"):
-        partition(box("RTX 4090", 1, older_workers=True), GEMMA, LONG | {"kv_cache": "float16"})

@@ -22,7 +22,7 @@ from topology.hardware.interconnects import default_interconnect, named_intercon
 
 def plan_on(device: str, count: int, model: str, **constraints: int) -> Plan:
     devices = tuple(named_device(device, f"gpu{index}") for index in range(count))
-    return partition(Snapshot((Site("a", "", devices, ggml_shards=True),), ()), catalog_shape(model), constraints)
+    return partition(Snapshot((Site("a", "", devices),), ()), catalog_shape(model), constraints)
 
 
 def test_the_soonest_first_token_is_planned_where_only_all_devices_of_a_site_form_a_quick_group():

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from mesh.names.shapes import catalog_shape
@@ -76,11 +74,6 @@ def test_experts_in_host_memory_prefill_long_prompts_in_large_chunks_and_short_o
     step_s = sum(stage_cost(snapshot, plan.model, plan.stages[0]).step([(4096, 0)], 1))
     assert plan.predicted.prefill_ms == pytest.approx(1e3 * step_s, rel=0.1)
     assert 4096 / step_s == pytest.approx(1049, rel=0.3), "as published for ik_llama.cpp"
-
-    older = replace(snapshot, sites=(replace(snapshot.sites[0], older_workers=True),))
-    slow = partition(older, model, {"context": 8192, "objective": "fewest_sites"}, typical=plan.typical)
-    assert slow.shards[0].host_experts and not slow.shards[0].prefill_rows
-    assert slow.predicted.prefill_ms > 4 * plan.predicted.prefill_ms
 
 
 @pytest.mark.parametrize(("context", "rows"), [(512, 0), (32768, 4096), (131072, 0)])

@@ -8,7 +8,6 @@ import pytest
 
 from topology import ModelSpec, partition
 from topology.files.cluster import cluster_document, read_cluster
-from topology.files.snapshot_keys import with_snapshot_keys
 from topology.network.pair_report import pair_reports
 from topology.network.relays import RELAY_COST_S
 from topology.replan.nearby import around
@@ -88,5 +87,5 @@ def test_notes_travel_beside_the_links_and_a_hub_without_a_device_is_in_the_clus
     document = json.loads(json.dumps(snapshot.to_dict()))
     assert Snapshot.from_dict(document).notes == snapshot.notes
     assert document["links"] == json.loads(json.dumps(star("a", "b").to_dict()))["links"]
-    file = {**with_snapshot_keys(cluster_document(snapshot), document), "paths": []}
+    file = {**cluster_document(snapshot, with_defaults=True), "paths": []}
     assert [len(site.devices) for site in read_cluster(json.loads(json.dumps(file)))[0].sites] == [1, 1, 0]

@@ -23,7 +23,7 @@ def planned(model: str, *names: str, **constraints: int) -> tuple[Snapshot, Plan
         CPU if text == "cpu" else replace(named_device(text, f"gpu{index}"), host="cpu" if "cpu" in names else "")
         for index, text in enumerate(names)
     )
-    snapshot = Snapshot((Site("a", "", devices, ggml_shards=True),), ())
+    snapshot = Snapshot((Site("a", "", devices),), ())
     return snapshot, partition(snapshot, catalog_shape(model), {"context": 4096, **constraints})
 
 

@@ -29,7 +29,7 @@ def test_only_the_first_stage_counts_the_encoder_and_all_stages_are_pytorchs():
 def test_a_job_for_text_only_has_no_encoder_and_stays_so(asked):
     plan = planned(TWO, SEEING, asked)
     assert says(plan, "it serves text only")
-    assert "images" not in parts(plan)[0].to_dict()
+    assert not parts(plan)[0].images
     assert not planned(TWO, SEEING, previous=plan).model.vision_elements
 
 

@@ -74,7 +74,7 @@ def test_adapters_take_memory_and_need_llama_cpp_of_this_release(tmp_path):
     )
     adapted = plain.with_adapters(adapter.adapters)
     assert adapted.formats[0].layer_bytes == plain.formats[0].layer_bytes + adapter.adapters[0].layer_bytes
-    assert adapted.protocol == 3 and adapted.no_pytorch and adapter.adapters[0].base == "m"
+    assert adapted.no_pytorch and adapter.adapters[0].base == "m"
     assert ModelSpec.from_dict(json.loads(json.dumps(adapted.to_dict()))) == adapted
 
 

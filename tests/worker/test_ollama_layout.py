@@ -77,7 +77,6 @@ def test_stages_give_the_logits_of_llama_cpps_layout(tmp_path, architecture):
         for stage in stages:
             stage.close()
     np.testing.assert_allclose(*logits, atol=1e-5)
-    assert (usual["spec"]["protocol"], ollamas["spec"]["protocol"]) == (0, 3)
 
 
 def test_gemma_3_chats_with_its_makers_tokens_and_no_stage_fetches_its_encoder(tmp_path):

@@ -52,7 +52,7 @@ def memory_by_layer(
 
 
 def margin_bytes(model: ModelSpec, form: Format, context: int, requests: int, *, is_whole: bool) -> int:
-    """The most bytes by which a stage's caches exceed those of mean layers, for a model that release 0.5 described.
+    """The most bytes by which a stage's caches exceed those of mean layers, for a model that release 0.5 stored.
 
     That is 0 if the stage `is_whole` model.
     """
@@ -72,7 +72,7 @@ def offload_bytes(form: Format, *, first: bool) -> int:
     """The extra GPU memory needed when experts are offloaded to host memory.
 
     For prefill, llama.cpp copies a layer's expert tensors to the GPU one at a time. In some models the first layers are
-    dense and have nothing to offload, which only a format of release 0.5 does not tell layer by layer.
+    dense and have nothing to offload, which only a format that release 0.5 stored does not tell by layer.
     """
     return form.expert_bytes // 2 + (form.dense_bytes if first and form.layer_weights is None else 0)
 

@@ -67,7 +67,7 @@ def _obstacle(search: SiteSearch, pair: Group) -> str:
         if node.format != pair[0].format:
             return f"{node.key} does not compute in {pair[0].dtype}"
         if node.sharding is None:
-            return f"{node.key} keeps experts in host memory" if node.offload else f"upgrade {node.site} for that"
+            return f"{node.key} {'keeps experts in host memory' if node.offload else 'computes whole models only'}"
     both, alone = (
         fit(search.network, search.model, search.assembler.context, group, "speed", first=False, last=False)
         for group in (pair, pair[:1])

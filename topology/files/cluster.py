@@ -100,45 +100,46 @@ class Cluster(NamedTuple):
     rdma: frozenset[Pair] = frozenset()
 
 
-def cluster_document(snapshot: Snapshot) -> dict[str, Any]:
-    """Convert a snapshot to a cluster file's JSON, omitting default values. The inverse of `read_cluster`."""
+def cluster_document(snapshot: Snapshot, *, with_defaults: bool = False) -> dict[str, Any]:
+    """Convert a snapshot to a cluster file's JSON, with or without default values. The inverse of `read_cluster`."""
     return {
         "version": 1,
-        "sites": [site_document(site) for site in snapshot.sites],
-        "links": [link_document(link) for link in snapshot.links],
+        "sites": [site_document(site, with_defaults=with_defaults) for site in snapshot.sites],
+        "links": [link_document(link, with_defaults=with_defaults) for link in snapshot.links],
     }
 
 
-def site_document(site: Site) -> dict[str, Any]:
+def site_document(site: Site, *, with_defaults: bool = False) -> dict[str, Any]:
     """A site as an entry of `sites`."""
     document = asdict(site)
     rtt_s, bandwidth = document.pop("local_rtt_s"), document.pop("local_bandwidth")
     document["local_link"] = {"rtt_ms": rtt_s * 1e3, "bandwidth_bytes_per_s": bandwidth}
-    document["devices"] = [device_document(device) for device in site.devices]
-    return _without_defaults(SiteEntry, document)
+    document["devices"] = [device_document(device, with_defaults=with_defaults) for device in site.devices]
+    return document if with_defaults else _without_defaults(SiteEntry, document)
 
 
-def device_document(device: Device) -> dict[str, Any]:
+def device_document(device: Device, *, with_defaults: bool = False) -> dict[str, Any]:
     """A device as an entry of a site's `devices`."""
     document = asdict(device)
     document["memory_bandwidth_bytes_per_s"] = document.pop("memory_bandwidth")
-    document["held"] = [_without_defaults(HeldEntry, asdict(held)) for held in device.held]
+    if with_defaults:
+        return document
+    document["held"] = [_without_defaults(HeldEntry, held) for held in document["held"]]
     return _without_defaults(DeviceEntry, document)
 
 
-def link_document(link: Link) -> dict[str, Any]:
+def link_document(link: Link, *, with_defaults: bool = False) -> dict[str, Any]:
     """A link as an entry of `links`."""
     document = {field.name: getattr(link, field.name) for field in fields(link)}  # `asdict` takes ten times as long
     document["from"], document["to"] = document.pop("source"), document.pop("target")
     document["rtt_ms"], document["jitter_ms"] = document.pop("rtt_s") * 1e3, document.pop("jitter_s") * 1e3
     document["bandwidth_bytes_per_s"] = document.pop("bandwidth")
-    return _without_defaults(LinkEntry, document)
+    return document if with_defaults else _without_defaults(LinkEntry, document)
 
 
 def _without_defaults(kind: type[Document], document: dict[str, Any]) -> dict[str, Any]:
     defaults = _defaults(kind)
-    # Readers up to 0.4 require a site's devices.
-    return {key: value for key, value in document.items() if key == "devices" or value != defaults[key]}
+    return {key: value for key, value in document.items() if value != defaults[key]}
 
 
 @cache

@@ -122,11 +122,8 @@ class SiteEntry(Document):
     price_per_hour: Price = Field(0.0, description="paid where any of its devices is used")
     relays: bool = Field(False, description="Relays between sites that cannot reach each other directly")
     drained: bool = Field(False, description="Takes no new shards")
-    widens: bool = Field(False, description="Has no effect; files of release 0.2 may have it")
-    ggml_shards: bool = Field(False, description="Its release runs tensor-parallel shards of llama.cpp")
     gpu_groups: bool = Field(True, description="Its named GPUs of one type are in one machine, and form a group")
-    lossless: bool = Field(False, description="Its links get no default encoding, as those of release 0.2.0")
-    older_workers: bool = Field(False, description="It runs release 0.5 or before, whose workers need more memory")
+    lossless: bool = Field(False, description="Its links get no default encoding, as when it emulates distance")
     relay_bandwidth: float = Field(0.0, ge=0, le=MAX_LINK_BANDWIDTH, description="bytes/s that it relays; 0: no limit")
     host_sum_bandwidth: float = Field(0.0, ge=0, le=MAX_LINK_BANDWIDTH, description="bytes/s of sums through the host")
     disk: DiskOrSize | None = Field(None, description="The weights on its disk, and the room for more")
@@ -155,11 +152,10 @@ class SiteEntry(Document):
             devices = tuple(replace(device, group=None) for device in devices)
         elif is_one_machine and rtt_s is not None and bandwidth:
             devices = with_groups(devices, self.devices, rtt_s, bandwidth)
-        # Saved files omit both keys where they are false, so only a described site gets what a new peer does.
+        # Saved files omit keys that are false or 0, so only a described site gets what a new peer does.
         stated = self.model_fields_set
         relays = self.relays if "relays" in stated else self.location is not None
         is_new = self.is_described or any(entry.is_described for entry in self.devices)
-        ggml_shards = self.ggml_shards if "ggml_shards" in stated else is_new
         on_host = min(HOST_SUM_BANDWIDTH, bandwidth or LOCAL_BANDWIDTH) if is_new and len(devices) > 1 else 0.0
         return Site(
             name=self.name,
@@ -171,10 +167,7 @@ class SiteEntry(Document):
             price_per_hour=self.price_per_hour,
             relays=relays,
             drained=self.drained,
-            widens=self.widens,
-            ggml_shards=ggml_shards,
             lossless=self.lossless,
-            older_workers=self.older_workers,
             relay_bandwidth=self.relay_bandwidth,
             host_sum_bandwidth=self.host_sum_bandwidth if "host_sum_bandwidth" in stated else on_host,
             disk=self.disk.disk() if self.disk else None,

@@ -1,16 +1,15 @@
-"""Lets cluster files contain the keys of `Snapshot.to_dict`.
+"""Reads the output of `Snapshot.to_dict` as a cluster file.
 
-`mesh topology --json` prints both sets of keys, so that its output is both a cluster file and a snapshot. If a file has
-both keys for a value, the cluster file's key wins.
+Up to release 0.6, `mesh topology --json` printed both sets of keys. If a file has both keys for a value, the cluster
+file's key wins.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from topology.compat import EXTENSIONS, extended_sites
+from topology.stored import DROPPED_SITE_KEYS, EXTENSIONS, extended_sites
 
 #: By kind of entry: the key of a snapshot, and the one that a cluster file has for it.
 SNAPSHOT_KEYS: Final = {
@@ -24,17 +23,6 @@ SNAPSHOT_KEYS: Final = {
         "bandwidth": "bandwidth_bytes_per_s",
     },
 }
-
-
-def with_snapshot_keys(cluster: Mapping[str, Any], snapshot: Mapping[str, Any]) -> dict[str, Any]:
-    """Merge the outputs of `cluster_document` and `Snapshot.to_dict` for one snapshot into one document."""
-    sites = []
-    for site, full in zip(cluster["sites"], extended_sites(snapshot), strict=True):
-        pairs = zip(site["devices"], full["devices"], strict=True)
-        devices = [{**device, **whole, "pace": whole["slowdown"]} for device, whole in pairs]
-        sites.append({**site, **full, "devices": devices})
-    links = [{**link, **full} for link, full in zip(cluster["links"], snapshot["links"], strict=True)]
-    return {**cluster, "sites": sites, "links": links}
 
 
 def without_snapshot_keys(document: Any) -> Any:
@@ -53,21 +41,11 @@ def without_snapshot_keys(document: Any) -> Any:
     }
 
 
-def allow_snapshot_keys(schema: dict[str, Any]) -> None:
-    """Add the snapshot keys, marked as deprecated, to the JSON Schema of a cluster file."""
-    schema["properties"]["paths"] = {"type": "array", "description": "Written by `mesh topology --json`, and not read"}
-    for kind, keys in SNAPSHOT_KEYS.items():
-        properties = schema["$defs"][kind]["properties"]
-        for key, name in keys.items():
-            former = {"deprecated": True, "description": f"Write {name} instead"}
-            if key in properties:  # it takes a text with a unit too
-                properties[key]["anyOf"].append({"type": "number", **former})
-            else:
-                properties[key] = former
-
-
 def _site(site: Any) -> Any:
-    if not isinstance(site, dict) or "local_rtt_s" not in site:
+    if not isinstance(site, dict):
+        return site
+    site = {key: value for key, value in site.items() if key not in DROPPED_SITE_KEYS}
+    if "local_rtt_s" not in site:
         return site
     local = _renamed({key: site[key] for key in SNAPSHOT_KEYS["SiteEntry"] if key in site}, "SiteEntry")
     converted = {"local_link": local, **{key: site[key] for key in site if key not in SNAPSHOT_KEYS["SiteEntry"]}}

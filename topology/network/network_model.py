@@ -128,10 +128,6 @@ def build_network_model(
         why = "its llama.cpp loads no LoRA adapters (unset `llama_library` there, and run `mesh kernels`)"
         notes += [f"{site.name}/{each.name} left out: {why}" for site, each in sound if each.no_adapters]
         sound = [(site, each) for site, each in sound if not each.no_adapters]
-    if model.needs_new_workers:
-        older = dict.fromkeys(site.name for site, _ in sound if site.older_workers)
-        notes += [f"{name} left out: its release needs more memory for this model, so upgrade it" for name in older]
-        sound = [(site, device) for site, device in sound if not site.older_workers]
     notes += [f"{site.name}/{each.name} computes whole models only" for site, each in sound if each.whole_models]
     nodes: dict[str, tuple[Node, ...]] = {}
     for site, own in itertools.groupby(sound, key=lambda pair: pair[0]):

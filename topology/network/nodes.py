@@ -100,8 +100,6 @@ class Node:
     #: See `topology.snapshot.Device.shared_memory`.
     shared_memory: bool = False
     offload: Offload | None = None
-    #: See `topology.snapshot.Site.ggml_shards`.
-    ggml_shards: bool = False
     #: See `topology.snapshot.Device.whole_models`.
     whole_models: bool = False
     #: See `topology.snapshot.Device.group`. None also if llama.cpp cannot split the model so.
@@ -126,7 +124,7 @@ class Node:
     @property
     def sharding(self) -> Sharding | None:
         """How llama.cpp splits a stage that this device shares with others; None if it takes no such shard."""
-        return self.format.sharding if self.format and self.ggml_shards and self.offload is None else None
+        return self.format.sharding if self.format and not self.whole_models and self.offload is None else None
 
     @property
     def host_table_bytes(self) -> int:
@@ -142,7 +140,7 @@ class Node:
     def step_times(self) -> tuple[object, ...]:
         """The decode characteristics other than `speed`, as a key for recognising equal devices."""
         times = self.layer_s, self.row_s, self.together, self.launch_s, self.group
-        return *times, self.dtype, self.shared_memory, self.offload, self.ggml_shards, self.whole_models
+        return *times, self.dtype, self.shared_memory, self.offload, self.whole_models
 
     @property
     def rank(self) -> tuple[float, str, str]:
@@ -233,7 +231,6 @@ def _in_format(site: Site, device: Device, model: ModelSpec, reserve: bool, form
         scale=scale,
         format=form,
         launch_s=in_shard_s if form.sharding and device.kind != "cpu" else 0.0,
-        ggml_shards=site.ggml_shards and not device.whole_models,
         whole_models=device.whole_models,
         group=device.group if form.groups and _sums(device.group) else None,
     )

@@ -17,7 +17,7 @@ from topology.snapshot import Link, Snapshot
 DIRECT, PUNCHED, RELAYED, NO_PATH = "direct", "punched", "relayed", "none"
 
 _OPEN_PORT: Final = "open or forward its `listen` port for TCP and UDP"
-_DIAL_OUT: Final = 'start it with `inbound = "off"`, which needs no open port (from Isthmus 0.2.0 on)'
+_DIAL_OUT: Final = 'start it with `inbound = "off"`, which needs no open port'
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,7 +74,7 @@ def _lent(  # noqa: PLR0917 - the devices, and what they are to hold
         if fixed_bytes + sum(layer_bytes[_largest_run(layer_bytes, wanted)]) <= gpu.usable_bytes * gpu.scale:
             continue
         cost = offload_cost(site, gpu, host, model, form)
-        rows = 0 if site.older_workers else _prefill_rows(gpu, cost, model, requested, tokens)
+        rows = _prefill_rows(gpu, cost, model, requested, tokens)
         staging_bytes = whole_stage.offload_bytes(form, first=True)
         staging_bytes += whole_stage.large_chunk_bytes(model, form, rows, tokens)
         for layers in range(wanted, 0, -1):
@@ -140,7 +140,7 @@ def offload_cost(site: Site, gpu: Node, host: Node, model: ModelSpec, form: Form
     operation_s = max(1 / host.flops - 1 / gpu.flops, 0.0)
     return OffloadCost(
         row_s=TRANSFERS_S + read * byte_s,
-        read_s=math.inf if site.older_workers else every * byte_s,  # those copy the experts for any prompt
+        read_s=every * byte_s,
         compute_s=2 * read / model.weight_bytes * operation_s,
         copy_s=form.expert_bytes / BUS_BANDWIDTH,
     )

@@ -77,7 +77,7 @@ def with_whole_or_short_caches(
         return plan
     try:
         smaller = plan_of(short)
-    except NoFeasiblePlan:  # it leaves out devices without llama.cpp, and sites of earlier releases
+    except NoFeasiblePlan:  # it leaves out devices without llama.cpp
         return plan
     return _explained(smaller, saved_bytes) if _is_worth_it(smaller, plan, goal_of(requested)) else plan
 

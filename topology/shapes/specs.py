@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import Final
 
-from topology.layer_sizes import LayerCaches, LayerWeights, SlidingLayers, mean_and_margin
+from topology.layer_sizes import LayerCaches, LayerWeights, SlidingLayers, mean_size
 from topology.model import Attention, Extras, Format, ModelSpec, Sharding, active_share, plain_extras, uncut_extras
 from topology.shapes.architecture import ATTENTION_ROLES, FULL, MLP_ROLES, SLIDING, Architecture, Matrix
 from topology.shapes.quantisations import Mix, TensorType
@@ -88,7 +88,6 @@ def ggml_format(shape: Architecture, type_of: TypeRule) -> Format:
         elements[kind.name] += matrix.elements
     head = Matrix("head", shape.vocab, shape.hidden)
     embedding = head if shape.tied_embeddings else head._replace(role="embedding")
-    dense_bytes = sum(size for size, experts in zip(layers, routed, strict=True) if not experts)
     return Format(
         name=elements.most_common(1)[0][0],
         own=False,
@@ -97,7 +96,6 @@ def ggml_format(shape: Architecture, type_of: TypeRule) -> Format:
         head_bytes=type_of(head, 0, shape.layers).size_bytes(head),
         stage_bytes=4 * shape.hidden,
         expert_bytes=max(routed),
-        dense_bytes=dense_bytes if any(routed) else 0,
         quantised_cache=shape.head_dim % _UNIT == 0,
         layer_weights=LayerWeights.if_unequal(layers, experts=routed),
         sliding=_sliding(shape),
@@ -162,9 +160,7 @@ def _uncut(spec: ModelSpec, shape: Architecture, *, in_ggml: bool) -> ModelSpec:
     """Describe a model with one head, as the planner expects of those whose layers PyTorch does not shard."""
     widths = [shape.cache_width(layer, in_ggml=in_ggml) for layer in range(shape.layers)]
     states = [shape.state_bytes(layer, in_ggml=in_ggml) for layer in range(shape.layers)]
-    cache_width, cache_margin = mean_and_margin(widths)
-    state_bytes, state_margin = mean_and_margin(states)
-    head_dim = max(math.ceil(cache_width / 2), 1)
+    head_dim = max(math.ceil(mean_size(widths) / 2), 1)
     extras = uncut_extras(max(_layer_elements(shape)), shape.hidden, head_dim, shape.intermediate, end=shape.hidden)
     return replace(
         spec,
@@ -175,9 +171,7 @@ def _uncut(spec: ModelSpec, shape: Architecture, *, in_ggml: bool) -> ModelSpec:
         extras=extras,
         active=_active(shape, shape.intermediate * (extras.mlp_matrices * shape.hidden + extras.by_column)),
         graphs=False,
-        state_bytes=state_bytes,
-        cache_margin=cache_margin,
-        state_margin_bytes=state_margin,
+        state_bytes=mean_size(states),
         layer_weights=_weights(shape, is_split=False),
         layer_caches=LayerCaches.if_unequal(widths, states, is_per_slot=in_ggml and bool(shape.compress_ratios)),
     )

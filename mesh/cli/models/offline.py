@@ -93,14 +93,14 @@ def schema(name: str) -> dict[str, Any]:
     from topology.files.cluster import ClusterFile
     from topology.files.document import Document
     from topology.files.model_shape import ShapeFile
-    from topology.files.snapshot_keys import allow_snapshot_keys
 
     known: dict[str, type[Document]] = {"cluster": ClusterFile, "model": ShapeFile}
     if name not in known:
         raise ConfigError(f"--schema: no file format is named {name!r}: {nearest(name, known, 'known')}")
     described = known[name].model_json_schema()
     if name == "cluster":
-        allow_snapshot_keys(described)
+        paths = {"type": "array", "description": "Written by `mesh topology --json`, and not read"}
+        described["properties"]["paths"] = paths
     return {"$schema": "https://json-schema.org/draft/2020-12/schema", **described}
 
 

@@ -149,11 +149,10 @@ def topology(
 
     def document(snapshot: Snapshot) -> dict[str, Any]:
         from topology.files.cluster import cluster_document
-        from topology.files.snapshot_keys import with_snapshot_keys
         from topology.network.pair_report import pair_reports
 
         paths = [report.to_dict() for report in pair_reports(snapshot).values()]
-        return {**with_snapshot_keys(cluster_document(snapshot), snapshot.to_dict()), "paths": paths}
+        return {**cluster_document(snapshot, with_defaults=True), "paths": paths}
 
     if cluster is None:
         answer(peer, lambda mesh: mesh.topology(), show, document, json=json, watch=watch)

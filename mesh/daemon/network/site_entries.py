@@ -104,7 +104,7 @@ def read_site(name: str, capabilities: Any, load: Any, weights: Any, *, trusted:
     drained, lossless = load.get("drained") is True, capabilities.get("encodes") is not True
     if weights is not None:
         given["disk"] = _disk(rows, read_disk(weights), shares_spares=load.get("spares") is True)
-    return Site(name, devices=devices, drained=drained, trusted=trusted, ggml_shards=True, lossless=lossless, **given)
+    return Site(name, devices=devices, drained=drained, trusted=trusted, lossless=lossless, **given)
 
 
 def with_listed(site: Site, weights: Any) -> Site:

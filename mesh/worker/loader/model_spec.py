@@ -146,7 +146,7 @@ def idle_elements(layer: nn.Module, config: Any) -> float:
 def kept_per_token(layer: nn.Module, config: Any, *, with_state: bool = True) -> int:
     """Return the elements that a layer caches per token: keys and values, or the latent from which they are computed.
 
-    `with_state` adds a recurrent state, spread over the tokens of one prefill chunk, as workers of 0.5 count it.
+    `with_state` adds a recurrent state, spread over the tokens of one prefill chunk, for where no table counts it.
     """
     paths = dict(layer.named_modules())
     sparse = [path for path in paths if path.endswith((".indexer", ".compressor"))]

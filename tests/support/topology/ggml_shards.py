@@ -18,7 +18,7 @@ GBIT = 125e6
 
 def peer(name: str, speed: float = 1.0, memory: int = 16384 * MIB, flops: float = 60e9) -> Site:
     decoding = {"ggml q4_k": Decoding(5e-5, 0.0, 7e9 * speed, flops=flops * speed)}
-    return site(name, cpu(memory=memory, decoding=decoding, reserve=0.0), ggml_shards=True)
+    return site(name, cpu(memory=memory, decoding=decoding, reserve=0.0))
 
 
 def near(*sites: Site, rtt_ms: float = 0.1, **link: float) -> Snapshot:

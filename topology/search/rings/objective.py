@@ -56,7 +56,7 @@ from typing import Final, Protocol
 
 from topology.constraints import Constraints
 
-#: The goal of a job without an objective. Its plans say "fewest_sites", which is what earlier releases call it.
+#: The goal of a job without an objective. Its plans say "fewest_sites" too.
 DEFAULT: Final = "default"
 #: The goals of rule 2.
 FEW_SITES: Final = (DEFAULT, "fewest_sites")

@@ -162,7 +162,6 @@ def encoder_spec(headers: Sequence[Header], path: Path) -> ModelSpec:
         no_pytorch=untranslated(headers[0]),
         graphs=False,
         group_starts=(0, held.layers),
-        protocol=3,
     )
 
 

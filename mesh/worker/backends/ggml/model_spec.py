@@ -14,15 +14,14 @@ from typing import Any
 from mesh.errors import ModelError, WorkerError
 from mesh.models.gguf_config import untranslated
 from mesh.models.gguf_header import Header
-from mesh.models.gguf_pooling import RANK, pooling_of
 from mesh.worker.backends.ggml.files.slices import EMBEDDING, HEAD, GGUFModel, layer_of, without_weights
 from mesh.worker.backends.ggml.library import library
 from mesh.worker.backends.ggml.outline import GraphOutline, plain_outline
 from mesh.worker.backends.ggml.sizes import by_group, formats
 from mesh.worker.backends.ggml.support import is_plain
 from mesh.worker.backends.ggml.survey import check_loadable, survey
-from topology.layer_sizes import LayerCaches, LayerWeights, mean_and_margin
-from topology.model import ModelSpec, active_share, state_slots, uncut_extras
+from topology.layer_sizes import LayerCaches, LayerWeights, mean_size
+from topology.model import ModelSpec, active_share, uncut_extras
 
 
 def spec_of(headers: Sequence[Header], path: Path) -> ModelSpec:
@@ -37,13 +36,11 @@ def spec_of(headers: Sequence[Header], path: Path) -> ModelSpec:
     outside = sum(size for name, size in sizes.items() if layer_of(name) is None and name not in (EMBEDDING, HEAD))
     group_widths = _by_group(outline.cache_widths, starts)
     group_states = _by_group(outline.state_bytes, starts)
-    widths, cache_margin = _typical(group_widths)
-    states, state_margin = _typical(group_states)
+    states = mean_size(group_states)
     vocab, hidden = tensors[EMBEDDING]
     # With separate caches, each slot for a state has room for a whole context.
     is_per_slot = outline.separate_caches and states > 0
-    caches = state_slots(1) if is_per_slot else 1
-    head_dim = max(1, math.ceil(widths / 2)) * caches
+    head_dim = max(1, math.ceil(mean_size(group_widths) / 2))
     columns = _largest(fields.get(f"{family}.feed_forward_length")) or 4 * hidden
     extras = uncut_extras(max(layers), hidden, head_dim, columns, end=outside)
     count, chosen = (_largest(fields.get(f"{family}.expert_{key}")) for key in ("count", "used_count"))
@@ -67,9 +64,6 @@ def spec_of(headers: Sequence[Header], path: Path) -> ModelSpec:
         no_pytorch=untranslated(headers[0]),
         boundary_elements=outline.width if outline.width > hidden else 0,
         state_bytes=states,
-        cache_margin=cache_margin * caches,
-        state_margin_bytes=state_margin,
-        protocol=3 if pooling_of(headers[0]) == RANK else 0,
         group_starts=starts if len(layers) < starts[-1] else (),
         layer_weights=LayerWeights.if_unequal(layers),
         layer_caches=LayerCaches.if_unequal(group_widths, group_states, is_per_slot=is_per_slot),
@@ -78,15 +72,6 @@ def spec_of(headers: Sequence[Header], path: Path) -> ModelSpec:
 
 def _by_group(sizes: Sequence[int], starts: Sequence[int]) -> list[int]:
     return [sum(sizes[start:end]) for start, end in pairwise(starts)]
-
-
-def _typical(groups: Sequence[int]) -> tuple[int, int]:
-    """What release 0.5 counts of these groups' sizes: for each group, and once more for each stage.
-
-    That is the mean and its margin, unless two stages would need less with the largest group and no margin.
-    """
-    mean, margin = mean_and_margin(groups)
-    return (mean, margin) if 2 * margin < len(groups) * (max(groups) - mean) else (max(groups), 0)
 
 
 def _outline(headers: Sequence[Header], where: str) -> GraphOutline:

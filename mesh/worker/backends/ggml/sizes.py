@@ -88,7 +88,6 @@ def _format(model: Model, name: str, where: str, starts: Sequence[int]) -> Forma
     layers = by_group(sizes, starts)
     experts = by_group({each: size for each, size in sizes.items() if is_expert(each)}, starts)
     tables, head = (sum(size for each, size in sizes.items() if is_it(each)) for is_it in (is_lookup_table, is_head))
-    dense = [size for size, routed in zip(layers, experts, strict=True) if not routed]
     form = Format(
         name=name or held.kind.lower(),
         own=not name,
@@ -98,7 +97,6 @@ def _format(model: Model, name: str, where: str, starts: Sequence[int]) -> Forma
         head_bytes=head + (sizes[EMBEDDING] if held.tied else 0),
         stage_bytes=sum(sizes.values()) - sum(layers) - tables - head,
         expert_bytes=max(experts),
-        dense_bytes=sum(dense) if any(experts) else 0,
         layer_weights=LayerWeights.if_unequal(layers, experts=experts),
     )
     if not form.own or not isinstance(model, GGUFModel):
