@@ -1,0 +1,1 @@
+"""Steady clients on real peers in two regions, through seeded faults."""
