@@ -179,8 +179,6 @@ class SamplingParams:
     normalize: int = _option(0, 0, 1)
     #: Truncate an embedding to this many elements; 0 keeps all.
     dimensions: int = _option(0, 0, _UINT32)
-    #: 1: the prompt has images.
-    images: int = _option(0, 0, 1)
     #: 1: no later request can use this one's keys and values, so the prefix cache does not keep them.
     uncached: int = _option(0, 0, 1)
     #: As in llama.cpp, penalties count only so many last tokens, also those of the prompt. -1: see `SamplingOptions`.
@@ -233,8 +231,9 @@ class SamplingParams:
 
     @property
     def penalises(self) -> bool:
-        """Whether a presence, frequency or repetition penalty is set."""
-        return bool(self.presence_penalty or self.frequency_penalty) or self.repetition_penalty != 1.0
+        """Whether a presence, frequency or repetition penalty is set, and counts any token."""
+        is_set = bool(self.presence_penalty or self.frequency_penalty) or self.repetition_penalty != 1.0
+        return is_set and self.penalty_window != 0
 
     @property
     def constrained(self) -> bool:

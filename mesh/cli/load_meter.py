@@ -82,7 +82,7 @@ class LoadMeter:
 
     def _detail(self, step: _Step, done: int, total: int) -> str:
         line = one_line(f"{step[0]}: {step[1].replace('_', ' ')} {100 * done // total}%")
-        # The owner times transfers, so that all views agree. Other steps, and an owner of 0.4, are timed here.
+        # The owner times transfers, so that all views agree. Other steps are timed here.
         for reported in self._status.progress:
             if (reported["site"], reported["step"]) == step and (left_s := reported.get("left_s")):
                 return f"{line}, {_size(round((total - done) / left_s))}/s, {duration(left_s)} left"

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import Any, NamedTuple
 
 from mesh.client.spec import model_name
-from mesh.errors import JobNotFound, MeshError, RequestError
+from mesh.errors import JobNotFound, RequestError
 from mesh.names.entries import JobLocation, KnownModel
 from mesh.names.forms import is_path
 from mesh.names.reference import parse
-from mesh.names.rules import ModelIndex, adapter_called, preferred, tie
+from mesh.names.rules import ModelIndex, adapter_called
 from mesh.protocol.job_states import ENDED
 from mesh.protocol.values import JobStatus
 from mesh.wire.v1 import mesh_pb2 as pb
@@ -84,10 +83,6 @@ def read_lookup(name: str, reply: pb.JobsReply, models: Mapping[str, Any]) -> Lo
     )
     ref = parse(name)
     route = reply.route
-    if name and not reply.HasField("route"):  # an older peer sends none, so the client applies the rules itself
-        with suppress(MeshError):
-            own = index.route(ref)
-            route = pb.NameRoute(name=own.name, jobs=[job.job for job in preferred(own)], tie=tie(own))
     routed = [jobs[job] for job in route.jobs if job in jobs]
     adapted = [job for job in routed if adapter_called(located[job.id], route.name)]
     listed = [jobs[job.job] for job in index.listed(ref, list(located.values()), resolving=not routed)]

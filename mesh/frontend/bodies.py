@@ -289,7 +289,7 @@ def _generation(
     if ollama or extra.get("repeat_last_n") is not None:
         last_n = extra.pop("repeat_last_n", None)
         last_n = modelfile.parameters.get("repeat_last_n") if modelfile and last_n is None else last_n
-        common.penalty_window = penalty_window(last_n)
+        options["penalty_window"] = penalty_window(last_n)
     ignored = set(extra)
     tools: list[dict[str, Any]] = []
     if isinstance(body, _Chat):
@@ -354,10 +354,10 @@ def _request(
     elif type(seed) is int and 0 <= seed < 2**64:
         seed = (seed + index) % 2**64
     given = {**options, "seed": seed}
-    uncached = given.pop("uncached", False)
+    internal = {name: int(given.pop(name)) for name in ("uncached", "penalty_window") if name in given}
     request = generate_request("", prompt, given)
-    if uncached:
-        request.sampling = replace(SamplingParams.unpack(request.sampling), uncached=1).pack()
+    if internal:
+        request.sampling = replace(SamplingParams.unpack(request.sampling), **internal).pack()
     request.MergeFrom(common)
     request.request = request_id
     return _serialised(request)

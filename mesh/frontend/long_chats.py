@@ -16,15 +16,12 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable
-from dataclasses import replace
 from functools import partial
 from typing import Final
 
 from mesh.errors import CONTEXT_EXCEEDED, RequestError
 from mesh.frontend.calls import TokenisedPrompt
-from mesh.protocol.content import image_files
 from mesh.protocol.options import answer_room
-from mesh.sampling import SamplingParams
 from mesh.wire.v1.mesh_pb2 import GenerateRequest
 
 #: Stands for the middle of a text.
@@ -112,8 +109,6 @@ class _LongChat:
                 kept.append(message)
             elif message.role == "system":
                 kept.add(role=message.role, content=message.content)
-        has_images = bool(image_files(shorter))
-        shorter.sampling = replace(SamplingParams.unpack(shorter.sampling), images=int(has_images)).pack()
         return shorter
 
     def _first_accepted(self, requests: Iterable[GenerateRequest], limit: int) -> TokenisedPrompt | None:

@@ -113,7 +113,6 @@ def _tokenize(text: Text, request: mesh_pb2.GenerateRequest) -> mesh_pb2.Tokeniz
     return mesh_pb2.Tokenized(
         token_ids=ids,
         text=text.decode(ids),
-        knows_text_options=True,
         can_reason=can_reason(text, request.text_options.go_template),
         can_insert=can_insert(text, request.text_options.go_template),
         embeds=text.pooling.embeds,

@@ -167,7 +167,7 @@ class PredictLosses(_PlannerRequest[str]):
                 Plan.from_dict(each["plan"]),
                 each["owner"],
                 each["strategy"],
-                Constraints.parse({**each["constraints"], **(each.get("goal") or {})}),
+                Constraints.parse(each["constraints"]),
                 positions=each.get("positions") or PREFILL_TOKENS,
                 is_withheld=bool(each.get("withheld")),
             )

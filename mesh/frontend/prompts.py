@@ -58,8 +58,6 @@ def _prepare(text: Text, message: mesh_pb2.GenerateRequest, context: int | None)
         if options.keep_special_tokens or any(name in stop for stop in message.stop)
     }
     reasoning, retag, images = None, False, ChatImages(text, message, context)
-    if params.images and not images:
-        raise RequestError("the prompt's images were lost on the way: upgrade the peer that it was sent to")
     own = markup.NO_MARKS
     if message.HasField("chat"):
         written = write_chat(text, message)

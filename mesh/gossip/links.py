@@ -175,7 +175,7 @@ def read(document: object) -> dict[str, LinkReport]:
 def agreed_transport(*reported: str | None) -> str:
     """The transport of both directions of a link, from what its ends report; empty if neither has compared any.
 
-    The ends differ only if they compared at the same time, or if one runs release 0.3.
+    The ends differ only if they compared at the same time.
     """
     return next((name for name in TRANSPORTS if name in reported), "")
 

@@ -169,15 +169,13 @@ class Anchor:
         cannot sign it anew. It need not: TLS trusts a root for its name and key, and does not check its signature
         (RFC 5280, section 6.1.1).
         """
-        return self.pem if self.not_before_s <= EARLIEST_S else to_pem(self.backdated(new_key()))
-
-    def backdated(self, key: PrivateKey) -> bytes:
-        """Return this certificate (DER), valid from `EARLIEST_S` and signed with `key`."""
+        if self.not_before_s <= EARLIEST_S:
+            return self.pem
         own = self._certificate
         builder = _builder(own.subject, own.issuer, self.public_key, EARLIEST_S, own.not_valid_after_utc.timestamp())
         for extension in own.extensions:
             builder = builder.add_extension(extension.value, critical=extension.critical)
-        return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.DER)
+        return to_pem(builder.sign(new_key(), hashes.SHA256()).public_bytes(serialization.Encoding.DER))
 
     @property
     def title(self) -> str:

@@ -7,7 +7,7 @@ Terms:
 - *Content* is a model's files as they are at one time. A name leads to content, and a job serves the content that it
   began with.
 - A *root* is the hash of all of the content. A *fingerprint* is a hash of samples, which tells contents apart quickly.
-  Where it is unknown, as for a job of release 0.3, names decide alone.
+  Where it is unknown, names decide alone.
 - A *hub name* is `owner/repository` at Hugging Face. The *catalog* has short names for those, such as `smollm2:135m`.
 - An *alias* is a name that this peer's operator has configured. A *trusted* site is one that `trust_texts` lists.
 - A site *lists* each model on its disk under one name. A model is *startable* if the caller's request may load it.

@@ -1,7 +1,7 @@
 """The types of the dictionaries that the clients return.
 
-They are plain dictionaries, parsed from a peer's JSON. The types describe a peer of this release: an earlier one may
-send fewer keys, and a later one more.
+They are plain dictionaries, parsed from a peer's JSON. The types describe a peer of this release: a later one may
+send more keys.
 """
 
 # Annotations are not postponed here, because `NotRequired` within a string has no effect at run time.
@@ -573,10 +573,8 @@ class JobDescription(TypedDict):
     plan: PlanDict | None
     #: The strategy as submitted.
     strategy: str
-    #: The constraints as submitted, without `draft`, `adapters`, `spare_weights` and those in `goal`.
+    #: The constraints as submitted, without `draft` and `adapters`.
     constraints: dict[str, Any]
-    #: The constraints `survive` and `max_pause_s`, if it has a goal.
-    goal: NotRequired[dict[str, Any]]
     #: True if its site withholds the model's weights.
     withheld: NotRequired[bool]
     serving: ServingFigures

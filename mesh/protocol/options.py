@@ -103,8 +103,11 @@ def generate_request(job: str, prompt: Prompt, options: Mapping[str, Any]) -> pb
     if isinstance(num_ctx, bool) or not isinstance(num_ctx, int) or num_ctx < 0:
         raise RequestError(f"num_ctx must be a whole number of tokens, not {num_ctx!r:.80}", field="num_ctx")
     max_tokens, sampling = _max_tokens(options.get("max_tokens")), _sampling(options)
+    if modelfile and any(name == "repeat_last_n" or name.endswith("_penalty") for name in modelfile.parameters):
+        sampling = replace(sampling, penalty_window=penalty_window(modelfile.parameters.get("repeat_last_n")))
     request = pb.GenerateRequest(
         job=job,
+        sampling=sampling.pack(),
         stop=_stops(options.get("stop", ())),
         ignore_eos=ignore_eos,
         user=user,
@@ -117,15 +120,13 @@ def generate_request(job: str, prompt: Prompt, options: Mapping[str, Any]) -> pb
     try:
         _set_prompt(request, prompt, modelfile)
         request.max_tokens = max_tokens or (NO_MAX_TOKENS if request.HasField("chat") else TEXT_TOKENS)
-        request.sampling = replace(sampling, images=int(bool(image_files(request)))).pack()
+        image_files(request)  # checks their number and size
         check_size(request, "the prompt")
     except RequestError as error:
         error.field = "prompt"
         raise
     if modelfile is not None:
         request.context = request.context or context_of(modelfile.parameters.get("num_ctx"))
-        if "repeat_last_n" in modelfile.parameters or any(name.endswith("_penalty") for name in modelfile.parameters):
-            request.penalty_window = penalty_window(modelfile.parameters.get("repeat_last_n"))
     return request
 
 

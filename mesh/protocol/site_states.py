@@ -12,7 +12,7 @@ class SiteState(StrEnum):
     ONLINE = "online"
     #: Its devices are not lent: see `mesh pause` and `mesh lend`.
     PAUSED = "paused"
-    #: It takes no new shards, and jobs move away: by `mesh drain`, or because it stops. Up to 0.3 also a paused site.
+    #: It takes no new shards, and jobs move away: by `mesh drain`, or because it stops.
     DRAINING = "draining"
     #: It has missed a probe, and will soon be online or offline.
     SILENT = "silent"

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 
 from mesh.protocol.assignment import Assignment
-from topology.constraints import DEFAULT_CODE
 
 
 def extends(before: Assignment, after: Assignment) -> bool:
@@ -25,15 +24,9 @@ def shortens(before: Assignment, after: Assignment) -> bool:
 
 
 def _may_change(before: Assignment, after: Assignment) -> bool:
-    """Whether a stage's layer range can change in place.
-
-    It cannot on several devices, or if a cut that stays gets another encoding. Workers of earlier releases, which know
-    the encodings other than the default one, cannot with those.
-    """
+    """Whether a stage's layer range can change in place: on one device, and if each cut that stays keeps its code."""
     had, then = ({a.start: a.link.code_in, a.end: a.link.code} for a in (before, after))
-    if {*had.values(), *then.values()} - {"", DEFAULT_CODE} or any(
-        had.get(cut, code) != code for cut, code in then.items()
-    ):
+    if any(had.get(cut, code) != code for cut, code in then.items()):
         return False
     is_alone = after.size == 1 and not after.members
     return is_alone and before.computes_like(after.changed(code=before.link.code, code_in=before.link.code_in))

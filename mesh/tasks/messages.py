@@ -73,7 +73,7 @@ class Needs(NamedTuple):
     device_bytes: int = 0
     #: The accelerator's min speed, in FLOP/s.
     flops: float = 0.0
-    #: What it holds of the resources that its site declares. Sites of release 0.2 declare none, and ignore this.
+    #: What it holds of the resources that its site declares.
     resources: Resources = ()
 
     def __str__(self) -> str:

@@ -1,6 +1,6 @@
 """Pickles what cloudpickle alone would reject or alter: exceptions, memoised functions, classes in results.
 
-The pickles refer only to the standard library and cloudpickle, so clients and sites of every release can load them.
+The pickles refer only to the standard library and cloudpickle, so loading them imports nothing of Isthmus.
 """
 
 from __future__ import annotations

@@ -18,10 +18,10 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from mesh.common.boot import boot_id
 from mesh.common.codec import decode_exactly, encode
 from mesh.errors import ModelError, one_line
 from mesh.models import safetensors_header
-from mesh.models.blocks.have import boot_id
 from mesh.models.blocks.manifest import (
     BLOCK_BYTES,
     MAX_NAME_CHARACTERS,

@@ -40,7 +40,7 @@ def run(peer, capsys):
 
 
 def test_status_names_site_and_members(run, peer):
-    code, out, err = run("status")
+    code, out, err = run("status", "--verbose")
     assert (code, err) == (0, "")
     assert f"berlin at {peer.address}" in out and "alive" in out and "no jobs" in out
     assert json.loads(run("status", "--json")[1])["site"] == "berlin"

@@ -1,4 +1,4 @@
-"""Sleep and wake on real peers: a priced machine, a site with an engine, and a site of the release before."""
+"""Sleep and wake on real peers: a priced machine, and a site with an engine."""
 
 import contextlib
 from concurrent.futures import ThreadPoolExecutor

@@ -8,11 +8,9 @@ import pytest
 from PIL import Image
 
 from mesh.errors import RequestError
-from mesh.frontend.prompts import prepare
 from mesh.protocol.limits import MAX_IMAGE_BYTES, MAX_IMAGES
 from mesh.protocol.modelfile import Modelfile
 from mesh.protocol.options import generate_request
-from mesh.sampling import SamplingParams
 from tests.support.http.scripted import ScriptedJob, write_tokenizer
 
 PAD, START, END = "<|image_pad|>", "<|vision_start|>", "<|vision_end|>"
@@ -167,16 +165,6 @@ def test_the_python_client_reads_only_paths_and_refuses_large_files(tmp_path):
             request_with(file)
     with pytest.raises(RequestError, match="at most 6 MiB"):
         request_with(bytes(MAX_IMAGE_BYTES + 1))
-
-
-def test_a_request_says_in_its_options_that_it_has_images_so_that_none_is_dropped(job):
-    """Release 0.1.0 skips the field with the images, and refuses an unknown option."""
-    request = request_with(SQUARE)
-    assert SamplingParams.unpack(request.sampling).images
-    assert b"images" not in generate_request("job", [{"role": "user", "content": [text("x")]}], {}).sampling
-    request.chat.messages[0].ClearField("images")
-    with pytest.raises(RequestError, match="images were lost"):
-        prepare(job.text, request, 100)
 
 
 async def test_a_question_keeps_its_image_in_a_modelfiles_template_while_a_later_image_is_dropped(tmp_path):

@@ -208,14 +208,14 @@ async def test_a_chat_with_tools_gets_the_files_own_template(job):
         ("/api/chat", {"repeat_last_n": 9}, {"repeat_last_n": 0}, 0),
         ("/api/chat", {}, {"repeat_last_n": -1}, 2**32 - 1),
         ("/v1/chat/completions", {}, {"repeat_last_n": 9}, 9),
-        ("/v1/chat/completions", {}, {}, None),
+        ("/v1/chat/completions", {}, {}, -1),
         ("/v1/chat/completions", {"repeat_penalty": 1.2}, {}, 64),
     ],
 )
 async def test_penalties_have_a_window_on_ollamas_routes_and_in_a_modelfile(job, path, parameters, options, window):
     job.modelfile = Modelfile(parameters=parameters)
     await job.post(path, messages=HI, options=options, **options)
-    assert (job.message.penalty_window if job.message.HasField("penalty_window") else None) == window
+    assert SamplingParams.unpack(job.message.sampling).penalty_window == window
 
 
 async def test_only_ollamas_routes_drop_the_oldest_turns_and_never_a_system_message_or_the_last(job):

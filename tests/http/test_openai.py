@@ -23,6 +23,7 @@ from mesh.daemon.services.open_calls import OpenCalls
 from mesh.daemon.services.slots import SIZES, Slots
 from mesh.daemon.trust.guard import Guard
 from mesh.errors import (
+    UNLOADED,
     IdentityError,
     JobCancelled,
     JobFailed,
@@ -471,7 +472,6 @@ def test_the_description_names_every_option_of_every_body():
         "pooling",
         "normalize",
         "dimensions",
-        "images",
         "penalty_window",
         "uncached",
     }
@@ -538,7 +538,7 @@ async def test_a_request_that_meets_the_unloading_of_its_model_loads_it_again(is
                 if is_admitted:  # by a ring at its own site, of which the owner has not heard yet
                     yield mesh_pb2.GenerateEvent(prompt_tokens=5)
                 self.jobs = []
-                raise JobCancelled("job 3333 was cancelled")
+                raise JobCancelled("job 3333 was cancelled", reason=UNLOADED)
             async for event in super().generate(request, caller, proof):
                 yield event
 
@@ -556,6 +556,28 @@ async def test_a_request_that_meets_the_unloading_of_its_model_loads_it_again(is
         response = await http.post("/v1/chat/completions", json={**CHAT, "model": "new", "stream": stream})
     assert response.status_code == 200 and response.text.count('"role"') == 1 and WORDS[-1] in response.text
     assert [each.job for each in jobs.asked] == ["4444"]
+
+
+async def test_a_model_that_is_cancelled_during_a_prefill_is_not_loaded_again():
+    class Cancelling(Jobs):
+        async def generate(self, request, caller, proof):
+            yield mesh_pb2.GenerateEvent(prompt_tokens=5)
+            self.jobs = []
+            raise JobCancelled("job 3333 was cancelled")
+
+    class Startable:
+        async def names(self, caller):
+            return ["new"]
+
+        async def start(self, name, caller, requests=()):
+            assert jobs.jobs, "the model is loaded again"
+            return "3333"
+
+    jobs = Cancelling()
+    jobs.jobs = [JobLocation("3333", ("new",), "", "ready", False, True, True, gives_way=True)]
+    async with client(jobs, startable=Startable()) as http:
+        response = await http.post("/v1/chat/completions", json={**CHAT, "model": "new"})
+    assert response.json()["error"]["message"] == "job 3333 was cancelled"
 
 
 async def test_a_request_does_not_join_a_job_that_may_yet_be_refused(nursery, autojump_clock):
@@ -676,7 +698,7 @@ async def test_what_is_no_json_is_refused():
         (NotAllowed("ask alice"), 403, None),
         (PeerBusy("try again later"), 429, "1"),
         (from_rpc(RpcFailure(*ending(QuotaExceeded("used up", retry_after_s=12))), "a", "generate", 1.0), 429, "12"),
-        (QuotaExceeded("as a peer of 0.1.0 says it: try again in 12 s"), 429, "1"),
+        (QuotaExceeded("without a time of its own: try again in 12 s"), 429, "1"),
         (PeerUnreachable("leaving"), 503, "5"),
     ],
 )

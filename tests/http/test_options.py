@@ -258,7 +258,7 @@ async def test_a_prompt_beyond_the_context_has_the_code_by_which_agents_shorten_
         assert "maximum context length" in error["message"]
 
 
-def test_an_overflow_stays_one_between_peers_and_a_request_error_for_earlier_releases():
+def test_an_overflow_stays_one_between_peers():
     status, details, metadata = ending(context_exceeded("9 tokens", 8))
     assert metadata[0] == ("mesh-error", "request")
     error = from_rpc(RpcFailure(status, details, metadata), "a", "generate", 1.0)

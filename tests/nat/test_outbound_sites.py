@@ -1,4 +1,4 @@
-"""A site that only dials out is a full member, in every kind of network and beside the release before."""
+"""A site that only dials out is a full member, in every kind of network."""
 
 import json
 import socket

@@ -158,12 +158,9 @@ def test_a_running_hub_follows_its_corrected_clock_and_a_newcomer_joins_it(inter
     serve(fleet, "kim", "hub")
 
 
-@pytest.mark.parametrize("earlier_site", ["hub", "kim"])
-def test_two_sites_that_lose_udp_take_a_tunnel_although_one_runs_the_release_before(
-    internet, fleet, earlier, earlier_site
-):
+def test_two_sites_that_lose_udp_take_a_tunnel(internet, fleet):
     for site in ("hub", "kim"):
-        fleet.add(site, internet.machine(), command=earlier if site == earlier_site else MESH)
+        fleet.add(site, internet.machine())
     fleet.wait_connected()
     fleet.machines["kim"].drop_udp()
     with timed("UDP is dropped"):

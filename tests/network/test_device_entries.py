@@ -30,7 +30,7 @@ def calibrated(count, spread):
     return [gpu(f"n{number // 8}-cuda{number % 8}") for number in range(count)]
 
 
-def test_an_ordinary_site_lists_each_device_as_earlier_releases_read_it():
+def test_an_ordinary_site_lists_each_device_by_itself():
     devices = calibrated(32, 1.03)
     assert [device_from(each) for each in device_entries(devices)] == devices
 

@@ -135,7 +135,7 @@ def test_a_quota_that_cannot_be_is_refused(value):
         StoredJob.decode(changed(quota_bytes=value))
 
 
-def test_a_job_is_published_with_the_bytes_of_release_0_2():
+def test_a_stored_job_is_published_with_a_weak_claim():
     stored = OwnedJob("1", "toy", "auto", {}, "b", names=("chat",), ownership=Ownership((b"x",), dormant=True))
     fields = {"model": "toy", "state": "planning", "epoch": 0, "dormant": 0, "priority": stored.priority}
     fields |= {"user": stored.rights.submitter, "held": {}, "appointments": [b"x"], "names": ["chat"]}

@@ -264,7 +264,7 @@ def test_a_members_folder_does_not_stand_in_for_a_model_of_the_hub(tmp_path):
         names.root("makers/Parrot", "")
 
 
-def test_a_folder_and_a_file_of_one_name_keep_the_ids_of_release_0_2():
+def test_a_folder_and_a_file_of_one_name_have_different_ids():
     jobs = [OwnedJob(name, f"/models/{name}", "auto", {}, "a") for name in ("gull", "gull.gguf")]
     ids = [_entry(job)["model"] for job in jobs]
     known = [JobLocation(str(len(each)), (each,), "", "ready", False, True, True) for each in ids]

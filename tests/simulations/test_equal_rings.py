@@ -114,6 +114,7 @@ def test_the_survivor_of_a_ring_is_parked_while_the_other_ring_serves():
         mesh.wait(3 * LEASE_S)
         assert job.is_ready and job.rings[1].is_stuck and mesh.answers("a", job)
         mesh.until(lambda: job.rings[1].is_ready)
+        mesh.until(lambda: mesh.jobs() == [job], 5)  # the site that was alone had taken the job over
         assert workers(mesh) == before
 
 

@@ -2,7 +2,6 @@
 
 import pytest
 
-from mesh.common.codec import decode
 from mesh.daemon.owner.succession.record import RecordedJob, pack_job
 from tests.support.simulations.heavy import heavy
 from topology.whatif import PlacedJob, aftermath
@@ -87,9 +86,8 @@ def test_a_copy_rests_while_its_site_is_on_battery():
             assert bool(job.lead.transfers) != on_battery
 
 
-def test_a_successor_gets_the_option_beside_the_constraints_that_release_0_4_knows():
+def test_a_successor_gets_the_option():
     with heavy() as mesh:
         job = mesh.serve_on_a_and_b({"spare_weights": False})
         packed = pack_job(job, mesh.sites["a"].registry.get(job.id).info, b"")
-        assert decode(packed)["constraints"] == {}
         assert RecordedJob.read(packed, job.id, "b").job.wanted.spare_weights is False

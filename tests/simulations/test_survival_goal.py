@@ -111,14 +111,14 @@ def test_a_submission_is_refused_if_no_other_site_could_go_on():
         mesh.submit({"survive": "site"})
 
 
-def test_records_keep_the_goal_beside_the_constraints_that_release_0_5_knows():
+def test_records_keep_the_goal():
     with running("ab", gib=ROOMY_GIB) as mesh:
         job = mesh.submit(GOAL)
         info = mesh.sites["a"].registry.get(job.id).info
         packed, stored = pack_job(job, info, b""), StoredJob.of(job, job.plan, info, "", 0.0).encode()
         described = mesh.ask("b", lambda client: client.describe(job.id))
         for document in (decode(packed), json.loads(stored), described):
-            assert document["constraints"] == {} and document["goal"] == GOAL
+            assert document["constraints"] == GOAL
         for copy in (RecordedJob.read(packed, job.id, "b").job, StoredJob.decode(stored).job()):
             assert (copy.wanted, copy.redundancy) == (job.wanted, job.redundancy) and copy.wanted.standbys
 

@@ -273,8 +273,8 @@ def test_a_bad_stripe_breaks_the_channel(striped):
 
 @pytest.mark.parametrize("willing", [(), (0,), (1,), "near"])
 def test_no_subflows_unless_both_ends_want_them_on_a_wide_link(pair, willing, monkeypatch):
-    for unknown_to_the_release_before in (POSITION, LOSSES):
-        monkeypatch.delitem(FIRST_CONNECTION_RECORDS, unknown_to_the_release_before)
+    for only_with_subflows in (POSITION, LOSSES):
+        monkeypatch.delitem(FIRST_CONNECTION_RECORDS, only_with_subflows)
     if willing == "near":
         monkeypatch.setattr("transport.tcp.bulk_streams.WIDE_RTT_S", 100.0)
     for index in (0, 1) if willing == "near" else willing:

@@ -69,7 +69,7 @@ def test_an_authority_whose_clock_was_corrected_signs_again_for_those_who_truste
     assert former.check(cluster.identity.certificate.der, NOW).site == "hub"
 
     invitation = Invitation.parse(cluster.authority.invite(NOW, ["hub.test:7700"]))
-    assert invitation.anchor.not_before_s <= NOW < former.not_before_s
+    assert invitation.anchor.not_before_s > NOW
     assert (invitation.anchor.fingerprint, invitation.anchor.cluster) == (former.fingerprint, former.cluster)
     joiner = Joiner(tmp_path / "kim", invitation, "kim")
     kim = joiner.finish(cluster.authority.redeem(joiner.request, NOW), NOW)

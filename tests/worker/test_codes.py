@@ -105,7 +105,7 @@ def test_bytes_that_no_encoder_wrote_are_refused_or_read_as_numbers(data):
     assert states.shape == (2, 16)
 
 
-def test_fp8_rows_are_those_that_earlier_releases_make_with_torch():
+def test_fp8_rows_are_those_that_torch_makes():
     states = torch.randn(64, 128, generator=torch.Generator().manual_seed(5)) * torch.logspace(-6, 0, 128)
     scales = states.abs().amax(1, keepdim=True) / 448
     steps = (states / scales).to(torch.float8_e4m3fn)

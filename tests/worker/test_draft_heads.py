@@ -215,7 +215,7 @@ def test_a_head_is_left_out_where_only_the_model_fits(spec):
     assert partition(MESH, spec, {"context": 64}, previous=plan).model.head is None
 
 
-def test_frames_without_a_head_have_the_fields_of_release_0_1_0():
+def test_frames_without_a_head_leave_out_its_fields():
     assert len(msgpack.unpackb(StepFrame([]).encode())) == 11
     assert len(msgpack.unpackb(ResultFrame([SampledTokens(1)], 0.0).encode())[0][0]) == 5
     result = ResultFrame([SampledTokens(1, 0, [3], drafts=[4, 5], confidences=[0.9, 0.5])], 0.0)

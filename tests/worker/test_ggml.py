@@ -31,7 +31,7 @@ from tests.support.worker.gguf_files import FAMILIES, rope_factors, write_gguf
 from tests.support.worker.greedy_records import GGUF_GOLDEN
 from tests.support.worker.small_models import GGUF, LLAMA3, REAL, build, whole, whole_real
 from topology import Device, Link, ModelSpec, Site, Snapshot, partition
-from topology.constraints import DEFAULT_CODE
+from topology.constraints import CODES
 from topology.snapshot import Decoding
 
 #: Of its larger models: other rotations for layers that see a window.
@@ -188,12 +188,13 @@ def test_states_travel_in_narrow_dtypes_too(tmp_path):
         np.testing.assert_allclose(found, exact, rtol=0, atol=0.1 * np.abs(exact).max())
 
 
+@pytest.mark.parametrize("code", CODES)
 @pytest.mark.parametrize("heir", [0, 1])
-def test_a_stage_that_takes_over_its_neighbour_keeps_the_encoding_of_their_cut(tmp_path, heir):
+def test_a_stage_that_takes_over_its_neighbour_keeps_the_encoding_of_their_cut(tmp_path, heir, code):
     alone = whole(write_gguf(tmp_path / "tiny.gguf"), backend="ggml")
     halves = [
-        alone.changed(stages=2, end=2, code=DEFAULT_CODE),
-        alone.changed(stage=1, stages=2, start=2, code_in=DEFAULT_CODE),
+        alone.changed(stages=2, end=2, code=code),
+        alone.changed(stage=1, stages=2, start=2, code_in=code),
     ]
     before = halves[heir]
     assert extends(before, alone) and not extends(before, before.changed(code="", code_in=""))

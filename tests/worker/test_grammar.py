@@ -126,7 +126,6 @@ CALLS = {
 
 @pytest.mark.parametrize("wanted", CALLS)
 def test_calls_have_arguments_of_their_schema(wanted):
-    """In the syntax that owners of earlier releases are sent, and nothing else."""
     tokenizer = LLTokenizer((REAL / "tokenizer.json").read_text())
     options, texts = CALLS[wanted]
     wrong = [ONE.replace('"Oslo"', "1"), ONE.replace('"Oslo"', '"Oslo", "sky": 1'), SUN.replace("sun", "snow")]

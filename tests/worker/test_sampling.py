@@ -28,7 +28,7 @@ def sample(logits, *, index=0, history=None, **options):
 
 
 def over_the_whole_vocabulary(logits, params, index):
-    """How release 0.1.0 draws a token, which a ring of both releases must agree on."""
+    """Draw a token in the plain way, which the sampler must agree with."""
     scaled = logits.astype(np.float64)
     with np.errstate(over="ignore"):
         weights = np.exp((scaled - scaled.max()) / params.temperature)

@@ -45,7 +45,7 @@ def add(
     with Admin(peer) as admin, Mesh(peer) as mesh:
         # The port comes first, because closing it leaves no trace, and revoking a token does.
         port = admin.open_guest_port(address)
-        was_open = port.pop("was_open", True)  # a peer of 0.4 does not say
+        was_open = port.pop("was_open")
         quota = identity_pb2.Quota(**asdict(Quota.of_guest()))
         try:
             key = api_key(admin.create_token(name, "submit", ttl_s, quota), mesh.address)

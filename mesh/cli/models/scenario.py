@@ -52,8 +52,8 @@ def running(mesh: Mesh) -> WhatIfCluster:
             continue
         if plan_document := description.get("plan"):
             name, plan = f"{Path(status.model).name} ({status.id})", plan_from(plan_document)
-            constraints = Constraints.parse({**description.get("constraints", {}), **description.get("goal", {})})
-            submitted = description.get("strategy", "auto"), constraints
+            constraints = Constraints.parse(description["constraints"])
+            submitted = description["strategy"], constraints
             load = load_of(description.get("requests", ()), time.time())
             jobs.append(
                 PlacedJob(

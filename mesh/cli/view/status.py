@@ -52,8 +52,6 @@ def status(
 def overview(mesh: Mesh) -> dict[str, Any]:
     """Fetch a peer's status, and add each live job of the mesh with its figures, under `served`."""
     document = mesh.status()
-    if "sites" not in document:  # a peer of 0.3 or before knows no states of sites
-        return with_other_jobs(mesh)
     sites, served = {row["site"]: row for row in document["sites"]}, []
     with suppress(MeshError):  # the status has to show also when something is wrong
         served = [_served(mesh, job, sites) for job in mesh.jobs() if job.state not in ENDED]

@@ -38,7 +38,7 @@ def _show(report: dict[str, Any]) -> None:
     sites = [[row["day"], row["site"], _clock(row["held_s"]), _clock(row["active_s"])] for row in report["sites"]]
     if users:
         table(["day (UTC)", "user", "requests", "prompt tokens", "answer tokens"], users, (2, 3, 4))
-    if costs := report.get("costs"):  # a peer of 0.3 knows none
+    if costs := report["costs"]:
         priced = [[*cells, _amount(row["cost"])] for cells, row in zip(sites, report["sites"], strict=True)]
         table(["day (UTC)", "site", "devices held", "active", "cost"], priced, (2, 3, 4))
         days = [[row["day"], _amount(row["cost"]), _amount(row["per_million_tokens"])] for row in costs]

@@ -12,7 +12,7 @@ from mesh.client.aio.calls import FailoverClient, read_messages
 from mesh.client.aio.stream import Stream
 from mesh.client.handle import Handle, warn_of, watch_ended
 from mesh.client.spec import job_spec
-from mesh.errors import DeadlineExceeded, MeshError, RequestError
+from mesh.errors import DeadlineExceeded, RequestError
 from mesh.protocol.documents import (
     Event,
     FreedSpace,
@@ -300,13 +300,8 @@ class Mesh(FailoverClient):
         Raises:
             ModelError: The Modelfile cannot be read.
         """
-        try:
-            reply = await self._ask("Modelfile", pb.ModelRef(model=model), "a Modelfile", PLAN_S)
-            return Modelfile.read(reply.json)
-        except MeshError as error:
-            if type(error) is not MeshError:
-                raise
-            return None  # a peer before 0.4.0 does not know the call
+        reply = await self._ask("Modelfile", pb.ModelRef(model=model), "a Modelfile", PLAN_S)
+        return Modelfile.read(reply.json)
 
     async def remove(self, model: str) -> RemovedModel:
         """Delete what the peer's site has downloaded or received of a model. Only administrators may.

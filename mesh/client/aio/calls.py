@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 
-from mesh.client import marks
 from mesh.client.aio import runtime
 from mesh.client.base import ClientBase
 from mesh.client.failover import PeerCandidates
@@ -50,8 +49,6 @@ class FailoverClient(ClientBase):
         while True:
             try:
                 connection = self._connection_for(request)
-                if marks.relies_on_marks(request):
-                    await self._check_marks(connection)
                 if isinstance(request, pb.GenerateRequest):
                     connection = await self._for_prompt(request.job, connection, candidates)
                     self._adopt(connection)
@@ -115,18 +112,6 @@ class FailoverClient(ClientBase):
                 await runtime.sleep(PROMPT_PEERS_S / 4)
         address = candidates.for_prompt(connection.address, known[1])
         return connection if address == connection.address else self._dial_after(connection, address)
-
-    async def _check_marks(self, connection: Connection) -> None:
-        """Raise if the peer is too old to know trust marks, and another member says that the cluster has some."""
-        peer_status = await _status_at(connection, ASK_S)
-        witness_status: dict[str, Any] = {}
-        for address in marks.witnesses(peer_status):
-            with suppress(MeshError), closing(self._dial(address)) as witness:
-                witness_status = await _status_at(witness, marks.WITNESS_S)
-                break
-        refusal = marks.refusal(peer_status, witness_status, is_home=connection.address == self._home)
-        if refusal is not None:
-            raise refusal
 
     async def _fetch_jobs(self) -> list[JobStatus]:
         reply = await self._ask("Jobs", pb.JobsRequest(), "jobs")
@@ -223,8 +208,3 @@ async def _prompt_peers_by(connection: Connection, job: str, pings: Pings) -> tu
     if status is None:
         raise watch_ended(job, connection.address)
     return tuple(status.prompt_peers.addresses)
-
-
-async def _status_at(connection: Connection, deadline_s: float) -> dict[str, Any]:
-    reply = await runtime.unary(connection, "Status", pb.StatusRequest(), "status", deadline_s)
-    return document_from(reply.json)

@@ -71,7 +71,6 @@ class Documents:
         """Map each topic of the web page's live feed to the function that builds its JSON document."""
         return {
             "here": self.here,
-            "members": self.members,
             "states": self._states,
             "problems": lambda: [problem._asdict() for problem in self._problems()],
             "sites": self.sites,
@@ -86,10 +85,6 @@ class Documents:
         """This peer's site, state, address and cluster."""
         found = {"site": self._view.site, "state": self._state(), "address": self._gossip.address}
         return {**found, "cluster": self._cluster}
-
-    def members(self) -> dict[str, str]:
-        """The state of each site in gossip. Dashboards of earlier releases need it to replay a recording."""
-        return {member.site: str(member.state) for member in self._gossip.members()}
 
     def sites(self) -> dict[str, dict[str, Any]]:
         """Region, location and devices of every live or sleeping site, and its price with all of those in use."""

@@ -47,5 +47,5 @@ class LossForecast:
         except MeshError:
             return None
         owner = self._jobs.site_of(job.job) or self._view.site
-        spec = {key: detail.get(key) for key in ("plan", "strategy", "constraints", "goal", "positions", "withheld")}
+        spec = {key: detail.get(key) for key in ("plan", "strategy", "constraints", "positions", "withheld")}
         return {"job": job.job, "owner": owner, **spec} if spec["plan"] else None

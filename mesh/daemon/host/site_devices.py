@@ -38,7 +38,7 @@ def placed(
     """
     if assignment.backend != GGML and not local.device.flops:
         raise RequestError(f"only llama.cpp computes on {local.device.name}")
-    if local.device.whole_models and (assignment.stages > 1 or assignment.size > 1):  # from an older release's planner
+    if local.device.whole_models and (assignment.stages > 1 or assignment.size > 1):
         raise WorkerError(f"{local.device.name}: it computes whole models only", reason=DEVICE_FAULT)
 
     def here(each: Assignment) -> Assignment:

@@ -48,7 +48,7 @@ class WorkerSupervisor:
     def workload(self, name: str) -> HostedWorkload:
         """The host of a kind of job. Raises RequestError if this site has none."""
         if name not in self._workloads:
-            raise RequestError(f"{self._load.site} runs no {name!r}: it may have an older version")
+            raise RequestError(f"{self._load.site} runs no {name!r}")
         return self._workloads[name]
 
     @asynccontextmanager

@@ -430,7 +430,6 @@ class ApiHandlers:
     ) -> Events:
         """Yield a request's events. Whenever its model is unloaded before the answer begins, load the model again."""
         has_begun = False
-        may_be_unloaded = routed.job.gives_way  # an owner of 0.3 gives no reason
         while True:
             try:
                 async with aclosing(self._jobs.generate(request, call.caller, call.credential)) as events:
@@ -439,8 +438,7 @@ class ApiHandlers:
                         yield event
                 return
             except JobCancelled as error:
-                is_unloaded, may_be_unloaded = may_be_unloaded or error.reason == UNLOADED, False
-                if has_begun or not is_unloaded or self._startable is None or routed.model == request.job:
+                if has_begun or error.reason != UNLOADED or self._startable is None or routed.model == request.job:
                     raise
             with trio.move_on_after(UNLISTED_S):
                 while request.job in (job.job for job in live(self._jobs.known(call.caller))):  # noqa: ASYNC110

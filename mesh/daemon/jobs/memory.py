@@ -89,7 +89,7 @@ class Claim(NamedTuple):
     #: Whether it has `keep_alive: -1`.
     is_pinned: bool = False
     #: When it was last used, or when a running task began. Claims of one rank share a clock. For a job it is the Unix
-    #: time, up to `MIN_IDLE_S` behind, or None if its owner runs release 0.3.
+    #: time, up to `MIN_IDLE_S` behind, or None if somebody holds it.
     used_s: float | None = None
     rank: Rank = Rank.JOB
 

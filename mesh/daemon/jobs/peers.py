@@ -201,11 +201,11 @@ class ClusterView(Protocol):
         ...
 
     def is_leaving(self, site: str) -> bool:
-        """Whether a drained site will soon end its workers: it is paused, preempted or stopping, or does not say."""
+        """Whether a drained site will soon end its workers: it is paused, preempted or stopping."""
         ...
 
     def has_workers(self, site: str, job: str) -> bool:
-        """Whether a site has workers of a ring, running or parked. True for a site that does not publish that."""
+        """Whether a site has workers of a ring, running or parked. True if it has too many to list them."""
         ...
 
     async def offer(self, model: str, content: str, progress: ProgressListener, job: str = "") -> bytes:

@@ -61,7 +61,7 @@ class PublishedJob(Struct, rename={"granted": "for"}):
     workload: str = ""
     listed: str = ""
     waiting: str = ""
-    #: In place of `waiting`, while it sleeps or wakes sites: peers of 0.3 then pass its requests on, as they should.
+    #: In place of `waiting`, while it sleeps or wakes sites. It lacks no capacity then, so its requests are passed on.
     waking: str = ""
     #: See `OwnedJob.wakes`.
     wakes: tuple[str, ...] = ()

@@ -116,7 +116,7 @@ def with_listed(site: Site, weights: Any) -> Site:
 
 
 def _disk(rows: Iterable[Mapping[str, Any]], figures: Mapping[str, int], *, shares_spares: bool) -> Disk:
-    """Build a site's disk from its models and the `read_disk` of its entry, which is empty for release 0.4."""
+    """Build a site's disk from its models and the `read_disk` of its entry."""
     copies = tuple(
         ModelCopy(
             row["name"],
@@ -127,8 +127,7 @@ def _disk(rows: Iterable[Mapping[str, Any]], figures: Mapping[str, int], *, shar
         )
         for row in rows
     )
-    hub_bandwidth = figures.get("hub_rate") if figures else 0.0
-    return Disk(copies, figures.get("room"), figures.get("spare_room", 0), shares_spares, hub_bandwidth)
+    return Disk(copies, figures.get("room"), figures.get("spare_room", 0), shares_spares, figures.get("hub_rate"))
 
 
 def _device(entry: Mapping[str, Any], load: Mapping[str, Any], held: tuple[Held, ...]) -> Device:

@@ -15,7 +15,6 @@ from mesh.protocol.advice import happening, next_step
 from mesh.protocol.figures import ModelFigures, model_figures
 from mesh.protocol.job_states import JobState
 from mesh.protocol.values import JobStatus
-from topology.constraints import GOAL_KEYS
 from topology.explain.left_out import left_out
 
 if TYPE_CHECKING:
@@ -25,7 +24,8 @@ if TYPE_CHECKING:
 
 #: How many finished requests are reported, newest first.
 REQUESTS = 20
-_NOT_DESCRIBED = ("draft", "adapters", "spare_weights", *GOAL_KEYS)
+#: The constraints with paths, which are private.
+_NOT_DESCRIBED = ("draft", "adapters")
 
 
 def of_model(coordinator: Workload) -> ModelFigures:
@@ -108,13 +108,7 @@ def described(
         "recoveries": [recovery.to_dict() for recovery in job.recovery_log.last],
         "survival": job.survival and asdict(job.survival),
         "positions": job.recent_positions,
-        # The draft model's path is private, and earlier releases refuse a constraint that they do not know.
         "constraints": {key: value for key, value in job.constraints.items() if key not in _NOT_DESCRIBED},
-        **(
-            {"goal": goal}
-            if (goal := {key: job.constraints[key] for key in GOAL_KEYS if key in job.constraints})
-            else {}
-        ),
         **({"withheld": True} if coordinator.info and coordinator.info.is_withheld else {}),
     }
     return f'{{"plan":{job.status().plan_json or "null"},{json.dumps(rest)[1:]}'

@@ -19,7 +19,6 @@ from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.rights import Rights
 from mesh.daemon.owner.crashes import CrashRecord, Fallbacks
 from mesh.daemon.owner.job import MAX_KEEP_ALIVE_S, MAX_NAMES, NAME_CHARACTERS, OwnedJob
-from mesh.daemon.owner.listing import joined
 from mesh.daemon.owner.ring_state import SCALED, WITHOUT_STANDBYS, RingState
 from mesh.daemon.owner.state.ownership import Ownership
 from mesh.daemon.owner.state.successors import Successors
@@ -118,7 +117,7 @@ class JobRecord:
 
     # Only a successor gets the following: they concern workers and calls, which do not outlast a restart.
 
-    #: Empty if `plan` and `counter` say all: the job has one ring, or its owner runs release 0.5.
+    #: Empty if `plan` and `counter` say all, because the job has one ring.
     rings: tuple[RingRecord, ...] = ()
     foreground: dict[str, int] = field(default_factory=dict)
     claimed_bytes: int = 0
@@ -175,15 +174,7 @@ class JobRecord:
         rings = tuple(RingRecord.of(ring) for ring in job.rings if ring.plan is not None or not ring.is_scaled)
         if rings == (replace(rings[0], id=job.id, counter=job.counter, has_standbys=True, target=None, home=None),):
             return replace(record, plan=rings[0].plan and job.with_redundancy(rings[0].plan))
-        # A successor of 0.5 reads only `plan`, and finds the workers of its first ring under the job's id.
-        listed = [ring for ring in rings if ring.is_placed and not ring.is_scaled]
-        plans = [ring.plan for ring in sorted(listed, key=lambda ring: ring.id != job.id) if ring.plan is not None]
-        return replace(record, rings=rings, plan=job.with_redundancy(joined(plans)) if plans else job.plan)
-
-    @property
-    def goal(self) -> dict[str, Any]:
-        """The constraints that state the job's goal. Both encodings have them beside the others."""
-        return {key: value for key, value in self.constraints.items() if key in GOAL_KEYS}
+        return replace(record, rings=rings)
 
     def job(self, *, is_deployed: bool = False) -> OwnedJob:
         """Rebuild the job. Unless its workers still run (`is_deployed`), it is dormant, and has no plan yet."""
@@ -217,7 +208,7 @@ class JobRecord:
             idempotency_keys=self.idempotency_keys,
             is_unloaded=self.is_unloaded,
             workload=self.workload,
-            redundancy=self.plan.redundancy if self.plan and self.goal else None,
+            redundancy=self.plan.redundancy if self.plan and self.constraints.keys() & GOAL_KEYS else None,
         )
         if isinstance(job, WorkloadJob):
             job.work, job.workers, job.report = self.work, self.workers, self.report

@@ -87,7 +87,7 @@ class Sighting(NamedTuple):
     is_asleep: bool = False
     has_failed_to_sleep: bool = False
     price_per_hour: float | None = None
-    #: See `PowerEntry`. A peer of release 0.4 states neither.
+    #: See `PowerEntry`.
     awake_since: float | None = None
     slept_at: float | None = None
 

@@ -302,7 +302,7 @@ class ModelDirectory:
             try:
                 holder = self._weights if site == self._weights.site else self._view.remote(site)
                 answers.append(await holder.has_replaced(content))
-            except MeshError as error:  # it is lost, or of release 0.3
+            except MeshError as error:
                 logger.info("%s does not say whether a job's files were replaced: %s", site, error)
 
         with trio.move_on_after(CHECK_S):

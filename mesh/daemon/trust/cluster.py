@@ -22,7 +22,7 @@ import trio
 from mesh.common.backoff import Backoff
 from mesh.daemon.jobs.rights import LOCAL
 from mesh.daemon.trust.guard import OF_TASK, Caller
-from mesh.errors import ConfigError, IdentityError, MeshError, NotAllowed, PeerUnreachable
+from mesh.errors import ConfigError, IdentityError, MeshError, PeerUnreachable
 from mesh.gossip.protocol.proof import CLUSTER, IDENTITY
 from mesh.identity.authority.authority import Authority
 from mesh.identity.certificate import is_plausible, tls_name
@@ -47,8 +47,6 @@ EXPIRED_RENEW_S = 5.0
 #: The timeout of a request for a keyring or a certificate. It may be the first call to a site, which takes six round
 #: trips that nobody has measured yet. A site that is down fails sooner, when its address is checked.
 ASK_S = 15.0
-#: The flag in the entry "identity" of a site that accepts other sites' accounts.
-_KNOWS_ACCOUNTS = "accounts"
 
 #: Fetches a certificate in place of an expired one, and blocks meanwhile: see `mesh.daemon.trust.reissue`.
 Reissue = Callable[[SiteIdentity], bytes]
@@ -96,8 +94,6 @@ class Cluster:
         self._asserting = threading.Lock()
         self._recorded: set[bytes] = set()
         self._declined: dict[str, str] = {}
-        #: The sites whose release knows neither the policy nor other sites' accounts.
-        self._without_accounts: set[str] = set()
         #: A non-member's address from which datagrams under unknown gossip keys came, for `rejoin`; or empty.
         self.behind = ""
         #: Whether no member gossips with this site, and one says that it was revoked. The document cannot arrive then.
@@ -137,13 +133,8 @@ class Cluster:
     def passing_on(self, site: str, caller: Caller, user: str) -> Credentials:
         """Return credentials for forwarding a user's call to `site`. `user` is the caller's `authorization` header.
 
-        The site itself vouches for its own OS account. Raises NotAllowed if `site` is too old to accept that.
+        The site itself vouches for its own OS account.
         """
-        if caller.kind == "local" and site in self._without_accounts:
-            raise NotAllowed(
-                f"this job is at {site}, whose release does not know the account of {self.identity.site}: "
-                f"upgrade {site}, ask there, or use a token"
-            )
         own, shown = self.credentials(site), ACCOUNT if caller.kind == "local" else user.removeprefix(OF_TASK)
         return replace(own, proof=lambda: f"{own.proof()} {shown}")
 
@@ -263,8 +254,7 @@ class Cluster:
         gossip.publish_cluster(*self.identity.document_entry)
 
     def _publish_entry(self, gossip: ClusterGossip) -> None:
-        more = {"authority": self.authority is not None, _KNOWS_ACCOUNTS: True}
-        gossip.publish(IDENTITY, self.identity.entry() | more)
+        gossip.publish(IDENTITY, self.identity.entry() | {"authority": self.authority is not None})
 
     def _publish_policy(self, gossip: ClusterGossip) -> None:
         # An entry of its own, because a certificate's has to fit one page.
@@ -292,10 +282,6 @@ class Cluster:
         der, policy = entry.get("certificate"), (gossip.entry(site, POLICY) or {}).get("signed")
         if site == self.identity.site or not isinstance(der, bytes):
             return
-        if _KNOWS_ACCOUNTS not in entry:
-            self._without_accounts.add(site)
-        else:
-            self._without_accounts.discard(site)
         try:
             certificate = self.identity.directory.learn(der, self.wall())
             if self.authority is not None and der not in self._recorded:

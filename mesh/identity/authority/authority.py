@@ -28,7 +28,6 @@ from mesh.identity.certificate import (
     Anchor,
     check_csr,
     check_site,
-    is_plausible,
     make_authority_certificate,
     make_csr,
     make_site_certificate,
@@ -257,7 +256,6 @@ class Authority(AuthorityFiles):
             raise ConfigError(f"invitation: give 1 to {MAX_ADDRESSES} addresses HOST:PORT that the new site can reach")
         with self.locked():
             self._invitations.sweep(now)
-            self._sign_again_if_early(now)
             invitation = Invitation(
                 self.anchor,
                 self.issuer,
@@ -276,15 +274,6 @@ class Authority(AuthorityFiles):
             # Persist the invitation before its text is returned.
             self._invitations.add(invitation.id, record)
         return invitation.text
-
-    def _sign_again_if_early(self, now: float) -> None:
-        """Date the authority's certificate back if it was made by a clock that was ahead.
-
-        A newcomer of 0.5 would refuse it. The name and the key stay, so members need not learn of the new one.
-        """
-        if is_plausible(now) and now < self.anchor.not_before_s:
-            self.anchor = Anchor(self.anchor.backdated(self.key))
-            self.files.keep("authority.pem", self.anchor.pem)
 
     def redeem(self, request: bytes, now: float) -> bytes:
         """Redeem an invitation: return the new site's certificate, the cluster document and the gossip keys.

@@ -31,7 +31,7 @@ ACCOUNT = "Account"
 #: The prefix of every API key.
 KEY_PREFIX = "isthmus-key1."
 _WHAT = "access token"
-#: The prefixes of a version 1 token: as a user stores it, and as an old client sends it.
+#: The prefixes of a version 1 token and of its API key, which a user may still have stored.
 _FIRST_FORMAT = (f"{MARK}1.", "isthmus-api1.")
 _OLDER = f"{_WHAT}: of an older version; ask for another with: mesh token create, and use it with a current client"
 

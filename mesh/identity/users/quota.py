@@ -11,7 +11,7 @@ from mesh.errors import ConfigError
 
 #: The largest allowed limit: above any real need, and still exact as a double or a 64-bit integer.
 MOST = 1 << 53
-#: The memory quota of a guest. No model fits it, so peers of every release refuse to load one.
+#: The memory quota of a guest. No model fits it.
 _GUEST_BYTES = 1
 
 

@@ -1,8 +1,7 @@
 """A bitmap file that records which blocks of a cached model are present, and stays valid if the process is killed.
 
 A block is written before its bit, and both writes are unbuffered, so a killed process loses neither. After a power
-failure the bit may be set without the block. So the store hashes a block before it is first loaded or sent. Releases up
-to 0.4 hash all blocks if the kernel's boot id in the file has changed, so a file of an earlier boot gets no new id.
+failure the bit may be set without the block. So the store hashes a block before it is first loaded or sent.
 """
 
 from __future__ import annotations
@@ -10,29 +9,13 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterator
-from functools import cache
 from pathlib import Path
-
-from mesh.common.sysctl import sysctl
 
 logger = logging.getLogger(__name__)
 
 _MAGIC = b"ISTHAVE1"
-_BOOT_BYTES = 40
-_HEADER_BYTES = len(_MAGIC) + _BOOT_BYTES
-_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-
-
-@cache
-def boot_id() -> bytes:
-    """The operating system's id of the current boot, used to detect reboots.
-
-    Empty if the system has none; every cached block is then verified again.
-    """
-    try:
-        return _BOOT_ID.read_bytes().strip()[:_BOOT_BYTES]
-    except OSError:
-        return sysctl("kern.bootsessionuuid").encode()[:_BOOT_BYTES]
+#: The bytes between the magic and the bitmap mean nothing.
+_HEADER_BYTES = 48
 
 
 class BlockMap:
@@ -86,10 +69,7 @@ class BlockMap:
 
 
 class HaveFile:
-    """A file with the bitmap of a cached model's present blocks.
-
-    `trusted` is False if the machine has restarted since the file was written.
-    """
+    """A file with the bitmap of a cached model's present blocks."""
 
     def __init__(self, path: Path, blocks: int) -> None:
         """Open or create the bitmap file. If it is damaged, the model's blocks are fetched again. Raises OSError."""
@@ -98,11 +78,8 @@ class HaveFile:
         data = os.pread(self._descriptor, size, 0)
         if data and (len(data) < size or not data.startswith(_MAGIC)):
             logger.warning("%s is damaged or of another format; what it listed is fetched again", path)
-        header, bits = parse(data)
-        self.map = BlockMap(blocks, bits)
-        self.trusted = (bool(header) and header == boot_id()) or not len(self.map)
-        if self.trusted:
-            self.save()
+        self.map = BlockMap(blocks, parse(data))
+        self.save()
 
     def add(self, block: int) -> None:
         """Record a block as present, after its data has been written."""
@@ -111,9 +88,8 @@ class HaveFile:
         os.pwrite(self._descriptor, byte, _HEADER_BYTES + place)
 
     def save(self) -> None:
-        """Write the whole block bitmap to disk, with the current boot id if it is `trusted`."""
-        boot = boot_id() if self.trusted else b""
-        os.pwrite(self._descriptor, _MAGIC + boot.ljust(_BOOT_BYTES, b"\0") + self.map.bits, 0)
+        """Write the whole block bitmap to disk."""
+        os.pwrite(self._descriptor, _MAGIC.ljust(_HEADER_BYTES, b"\0") + self.map.bits, 0)
 
     def close(self) -> None:
         """Close the file. Idempotent."""
@@ -129,8 +105,6 @@ def has_all(descriptor: int, blocks: range) -> bool:
     return int.from_bytes(bits, "little") & wanted == wanted
 
 
-def parse(data: bytes) -> tuple[bytes, bytes]:
-    """Split the content of a block bitmap file into its boot id and its bitmap; both are empty if it is invalid."""
-    if len(data) < _HEADER_BYTES or not data.startswith(_MAGIC):
-        return b"", b""
-    return data[len(_MAGIC) : _HEADER_BYTES].rstrip(b"\0"), data[_HEADER_BYTES:]
+def parse(data: bytes) -> bytes:
+    """The bitmap in the content of a block bitmap file; empty if it is invalid."""
+    return data[_HEADER_BYTES:] if data.startswith(_MAGIC) else b""

@@ -1,7 +1,7 @@
 """Builds llguidance Lark grammars for a whole chat answer: reasoning, then structured output or tool calls.
 
 A marker that is a single token is written as its token id, because llguidance does not match text against such tokens.
-The result is an ordinary `grammar` option, which workers of every release can run.
+The result is an ordinary `grammar` option.
 
 llguidance's `%json` takes an object's keys only in the schema's order, so a model that has written a later key could
 not give an earlier one any more. The objects in a tool's arguments are therefore spelt out as parametric rules.

@@ -95,7 +95,6 @@ class TaskServicer:
 
     def _why_not_woken(self, sleeper: Sleeper, offer: Any, caller: Caller) -> str:
         """Why the caller's tasks cannot wake a site whose last `offer` was this; else empty."""
-        # Release 0.4 does not say whose tasks it runs.
         if as_mapping(offer).get(TRUSTED_ONLY) and not _is_trusted(caller):
             return _trusted_only(sleeper.name)
         refused = refusal([sleeper], [user_of(caller, self._view.site)])

@@ -8,7 +8,7 @@
                         UPGRADE: the request for UCX, and its answer (`mesh.weights.transfer.ucx`)
 
 Everything except THROTTLE and UPGRADE is sent as bulk. The transport throttles bulk while it sees small messages beside
-it, and no other message here should have that effect. Release 0.4 sets no flags, and ignores them and WAIT.
+it, and no other message here should have that effect.
 """
 
 from __future__ import annotations

@@ -8,11 +8,16 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 
 import grpc
 
 from mesh.errors import JobNotFound, MeshError, ModelError, PeerBusy, PlanError
+from mesh.names.entries import JobLocation, KnownModel
+from mesh.names.reference import parse
+from mesh.names.rules import ModelIndex, preferred, tie
+from mesh.protocol.job_states import ENDED
 from mesh.wire.errors import ending
 from mesh.wire.v1 import mesh_pb2 as pb
 from mesh.wire.v1 import mesh_pb2_grpc
@@ -85,7 +90,10 @@ class FakePeer(mesh_pb2_grpc.MeshServicer):
             {"site": "rome", "address": "10.0.0.1:7700", "state": "dead", "incarnation": 4},
         ]
         here = {"site": "berlin", "address": self.address, "http": "http://127.0.0.1:7780"}
-        document = json.dumps({**here, "members": members, "devices": [], "jobs": []})
+        lost = {"where": "rome", "cause": "silent", "found": "does not answer", "advice": "`mesh forget rome`"}
+        site = {"site": "berlin", "state": "online", "devices": [], "rtt_ms": None}
+        lists = {"members": members, "sites": [site], "problems": [lost], "devices": [], "jobs": []}
+        document = json.dumps(here | lists)
         return pb.Document(json=document, peers=self.others)
 
     def Models(self, request: Any, context: Any) -> pb.Document:
@@ -170,7 +178,22 @@ class FakePeer(mesh_pb2_grpc.MeshServicer):
         return pb.Document(json=json.dumps({"plan": PLAN.to_dict(), **asked}))
 
     def Jobs(self, request: Any, context: Any) -> pb.JobsReply:
-        return pb.JobsReply(jobs=self.jobs.values())
+        located = [
+            JobLocation(job.job, (*job.names, job.model), "", job.state, False, False, True)
+            for job in self.jobs.values()
+            if not job.workload and job.state not in ENDED
+        ]
+        served = [KnownModel(job.names[-1], job.names[-1], job.names[:-1]) for job in located]
+        reply = pb.JobsReply(jobs=self.jobs.values())
+        if request.name:
+            with suppress(MeshError):
+                route = ModelIndex(served=served, jobs=located).route(parse(request.name))
+                jobs = [job.job for job in preferred(route)]
+                reply.route.CopyFrom(pb.NameRoute(name=route.name, jobs=jobs, tie=tie(route)))
+        return reply
+
+    def Modelfile(self, request: Any, context: Any) -> pb.Document:
+        return pb.Document()
 
     def Cancel(self, request: pb.JobRef, context: Any) -> pb.JobStatus:
         self.cancels.append(request)

@@ -24,7 +24,7 @@ AGAIN_S = 30.0
 def hashing_request(site: str, name: str) -> peer_pb2.WeightsRequest:
     """The request by which `site` has another site hash its model of this name.
 
-    It asks for a root that no model has. Sites of every release hash their files of that name, and then refuse it.
+    It asks for a root that no model has. The site hashes its files of that name, and then refuses it.
     """
     return peer_pb2.WeightsRequest(root=bytes(ROOT_BYTES), site=site, name=name)
 

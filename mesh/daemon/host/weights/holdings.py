@@ -132,7 +132,7 @@ def read_files(entry: Any, key: str = "files") -> set[str]:
 
 
 def read_converted(entry: Any) -> set[str]:
-    """The names of the safetensors in a site's gossip entry that run without PyTorch. Release 0.3 names none."""
+    """The names of the safetensors in a site's gossip entry that run without PyTorch."""
     names = read_files(entry, "converted")
     with suppress(LookupError, TypeError):
         names |= {str(entry["hub"][index][0]) for index in _rows(entry, "hub_converted")}
@@ -153,12 +153,12 @@ def read_modelfiles(entry: Any) -> dict[bytes, bytes]:
 
 
 def read_ollama_names(entry: Any) -> list[str]:
-    """The names with an owner in a site's ollama store, from its gossip entry. Release 0.3 names none."""
+    """The names with an owner in a site's ollama store, from its gossip entry."""
     return [name for name in _rows(entry, "ollama") if isinstance(name, str) and len(name) <= _MAX_NAME]
 
 
 def read_fingerprints(entry: Any, name: str) -> set[str]:
-    """The `Fingerprint.sampled` of a site's own models of a name, from its gossip entry. Release 0.3 names none."""
+    """The `Fingerprint.sampled` of a site's own models of a name, from its gossip entry."""
     try:
         rows = convert(_rows(entry, "fingerprints"), list[tuple[_Hash, Annotated[str, Meta(max_length=32)]]])
     except Malformed:
@@ -177,8 +177,8 @@ def read_held(entry: Any) -> list[dict[str, Any]]:
     """Parse the list of models that a site publishes in gossip, skipping invalid entries."""
     found: list[dict[str, Any]] = []
     for given in _rows(entry, "models"):
-        with suppress(Malformed, TypeError):
-            row = convert({"whole": False, "bytes": 0, "total": 0, "cached": False} | given, _HeldRow)
+        with suppress(Malformed):
+            row = convert(given, _HeldRow)
             del row["layers"][MAX_RUNS:]
             if len(row["root"]) in (0, ROOT_BYTES) and all(start < end for start, end in row["layers"]):
                 found.append({**row, **_former_root(given), **_stat(given), **_at_hub(given)})
@@ -186,7 +186,7 @@ def read_held(entry: Any) -> list[dict[str, Any]]:
 
 
 def shared_roots(entry: Any) -> set[bytes]:
-    """The root hashes that a site's gossip entry says are shared: none for release 0.6, which lists private files."""
+    """The root hashes that a site's gossip entry says are shared: none unless it sets the private ones apart."""
     rows = read_held(entry) if isinstance(entry, Mapping) and "private" in entry else ()
     return {row["root"] for row in rows if row["root"]}
 
@@ -213,7 +213,7 @@ def read_cache(entry: Any) -> dict[str, int]:
 
 
 def read_disk(entry: Any) -> dict[str, int]:
-    """The valid figures of a site's disk, from its gossip entry. Release 0.4 has none.
+    """The valid figures of a site's disk, from its gossip entry.
 
     "room" and "spare_room" are those of `mesh.weights.eviction`. "hub_rate" is the bytes/s last measured from Hugging
     Face, or 0, and is absent if the site may not reach the hub.

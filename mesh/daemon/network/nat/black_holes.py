@@ -127,7 +127,7 @@ class BlackHoleDetector:
         connect = partial(self._rendezvous.dial, address) if address else self._rendezvous.connect
         with suppress(OSError), closing(await connect(site, segment_bytes)) as connection:
             await connection.send(PathEcho(bytes(ECHO_BYTES)))
-            await connection.receive()  # 0.2.0 answers with a short error, which tests one direction
+            await connection.receive()
             return True
         return False
 

@@ -3,7 +3,7 @@
 Each end chooses for the connections that it opens. Gossip and calls stay on the usual path, so that a pulled cable
 loses no site. For the rules see `candidates`.
 
-A site publishes the chosen link's figures as those of the pair of sites, so planners of earlier releases use them too.
+A site publishes the chosen link's figures as those of the pair of sites, so that plans count on them.
 """
 
 from __future__ import annotations

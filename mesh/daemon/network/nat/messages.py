@@ -27,10 +27,10 @@ class SwitchMessage(Struct, array_like=True):
 
 
 class SeenAt(SwitchMessage, tag="seen"):
-    """Ends the handshake: the receiver's address as the sender sees it. 0.2 names no `SwitchSettings.process`."""
+    """Ends the handshake: the receiver's address as the sender sees it, and its `SwitchSettings.process`."""
 
     address: str
-    process: bytes = b""
+    process: bytes
 
 
 # ---------------------------------------------------------------- a connection's one request, and its reply

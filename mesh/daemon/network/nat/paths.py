@@ -38,7 +38,6 @@ class OutboundCause(StrEnum):
     UDP = "udp"
     PROXY = "proxy"
     CONFIGURED = "configured"
-    MOVED = "moved"  # only sites of 0.5 and earlier publish it
     BESIDE = "beside"
 
     @property
@@ -53,7 +52,6 @@ _OUTBOUND_REASONS: Final = {
     OutboundCause.UDP: "gets no answer over UDP",
     OutboundCause.PROXY: "connects through a proxy",
     OutboundCause.CONFIGURED: "has inbound = off",
-    OutboundCause.MOVED: "has another address than at its start",
     OutboundCause.BESIDE: "reaches a member only at another address than the advertised one",
 }
 
@@ -178,7 +176,7 @@ def pair_path(one: str, other: str, published: Mapping[str, SitePaths]) -> PairP
     if not causes and (other in ours.black_holes or one in theirs.black_holes):
         return PairPath(PathKind.DIRECT, "black_hole", "their path drops large packets")
     if not causes and (moved := [site for site, paths in ends.items() if paths.has_moved]):
-        return PairPath(PathKind.DIRECT, OutboundCause.MOVED, f"{moved[0]} {OutboundCause.MOVED.reason}")
+        return PairPath(PathKind.DIRECT, "moved", f"{moved[0]} has another address than at its start")
     if not causes:
         return PairPath(PathKind.DIRECT, "worker_ports", "neither has its worker ports open to the other")
     if len(causes) == 2 and set(ours.public) & set(theirs.public):

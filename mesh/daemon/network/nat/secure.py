@@ -56,7 +56,7 @@ class SecureConnection:
         self.dialled = ""
         #: Whether the connection was accepted at this site's port.
         self.is_accepted = False
-        #: The other end's `SwitchSettings.process`; empty for 0.2.0.
+        #: The other end's `SwitchSettings.process`.
         self.process = b""
         self._sending, self._receiving = AESGCM(sending), AESGCM(receiving)
         self._sent = self._received = 0

@@ -108,7 +108,7 @@ class NearbyPrefixes:
             sizes: Mapping[str, int] = {}
             try:
                 sizes = await self._view.peer(site).list_prefixes(peer_pb2.PrefixFolders(paths=folders))
-            except MeshError as error:  # also from a site before 0.4.0
+            except MeshError as error:
                 logger.debug("%s lists no prefixes: %s", site, error)
             for path, size_bytes in sizes.items():
                 entry = Entry.parse(path.rpartition("/")[2])

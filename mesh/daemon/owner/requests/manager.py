@@ -11,7 +11,6 @@ import math
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Hashable
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from itertools import takewhile
 from typing import Any, Final
@@ -44,7 +43,6 @@ from mesh.protocol.admission import admission_rank, expected_positions
 from mesh.protocol.disk_tier import MIN_DISK_TOKENS
 from mesh.protocol.job_states import JobState
 from mesh.protocol.options import NO_MAX_TOKENS
-from mesh.sampling import SamplingParams
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 from topology import Plan
 
@@ -741,20 +739,9 @@ class RequestManager:
         """Mark a request as started in the current epoch, and return its message for rank 0 of the first stage."""
         request.start_on(self._plan)
         message = request.start_message(self.ring.id, wire_epoch(self.ring.epoch), self._plan.stages[0].rank0.device)
-        if request.message.HasField("penalty_window"):
-            message.sampling = self._with_window(message.sampling, request.message.penalty_window)
         if self._cache_keys is not None:
             message.cache_key = self._cache_keys.key(request, self._plan)
         return message
-
-    def _with_window(self, sampling: bytes, window: int) -> bytes:
-        """Add the window of penalties."""
-        params = SamplingParams.unpack(sampling)
-        if not window:
-            return replace(params, repetition_penalty=1.0, presence_penalty=0.0, frequency_penalty=0.0).pack()
-        if params.penalises:
-            return replace(params, penalty_window=window).pack()
-        return sampling
 
     async def _start_with_key(self, request: Request, message: peer_pb2.StartRequest, suspect: Suspect) -> None:
         """Start a request. If the model is still being hashed, repeat that with the cache key during the prefill."""

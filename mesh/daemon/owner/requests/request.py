@@ -297,7 +297,6 @@ class TextRequest(Request):
             prompt_tokens=len(self.prompt),
             reasoning=bool(end),
             reasoning_end=end,
-            knows_text_options=True,
             own_marks_json=self._own_marks,
         )
 

@@ -56,9 +56,6 @@ class StoredJob(JobRecord):
         document = {
             "version": VERSION,
             **{key: getattr(self, key) for key in _REQUIRED + _OPTIONAL},
-            # Release 0.5 refuses constraints that it does not know.
-            "constraints": {key: value for key, value in self.constraints.items() if key not in self.goal},
-            **({"goal": self.goal} if self.goal else {}),
             "granted": sorted(self.granted),
             "appointments": [each.hex() for each in self.appointments],
             "offer": self.offer.hex(),
@@ -79,7 +76,7 @@ class StoredJob(JobRecord):
             plain = {key: document[key] for key in _REQUIRED}
             plan, info = plain.pop("plan"), convert(plain.pop("info"), InfoDocument | None)
             plain["appointments"] = list(map(bytes.fromhex, plain["appointments"]))
-            plain["constraints"] = {**plain["constraints"], **document.get("goal", {})}
+            plain["constraints"] = {**plain["constraints"], **document.get("goal", {})}  # as 0.6 stored it
             plain["offer"] = bytes.fromhex(plain["offer"])
             stored = replace(
                 convert(plain, cls),

@@ -139,11 +139,9 @@ class JobRings:
 
     def take_over(self, owner: str, quiet_s: float) -> None:
         """Prepare to continue all rings of the lost site `owner`, which was last heard `quiet_s` ago."""
-        adopted = [runner for runner in self if runner.ring.plan is not None]
-        for runner in adopted:
-            assert runner.ring.plan is not None
-            runner.ring.amend_plan(self.deal(runner.ring.plan))  # an owner of 0.5 tells only where its replicas were
-            runner.take_over(owner, quiet_s)
+        for runner in self:
+            if runner.ring.plan is not None:
+                runner.take_over(owner, quiet_s)
 
     async def evict(self, reason: str) -> None:
         """Free the memory of all rings, after which the listed rings wait for capacity. The caller sets the timeout."""

@@ -26,7 +26,7 @@ Proves = Callable[[str, str, Any], bool]
 
 
 #: The key in a successor's entry "jobs" under which it repeats the entries of jobs whose owner has fallen silent. A
-#: site has no key of gossip left. The value is a list, which no release takes for a claim.
+#: site has no key of gossip left. The value is a list, so it is not taken for a claim.
 ORPHANS = "orphans"
 #: Such entries, by owner and job id.
 Orphans = Mapping[tuple[str, str], PublishedJob]
@@ -117,9 +117,9 @@ def claim_of(site: str, entry: PublishedJob) -> Claim:
     """The strength of a site's published claim to a job, as a comparable tuple.
 
     A ready ring outranks any epoch, because a partitioned owner has no ring but raises its epoch for each site that it
-    loses. A dormant job, which was only read from disk, ranks lowest. It publishes its counter as `dormant` and 0 as
-    its `epoch`, so that peers that do not know dormant jobs do not yield to it either. A provisional job, whose site
-    was out of everybody's reach, is published in the same way: sites of two releases must never both yield.
+    loses. A dormant job, which was only read from disk, ranks lowest. So does a provisional job, whose site was out of
+    everybody's reach. Both publish their counter as `dormant`. Sites must rank claims alike even if they share no
+    protocol, or both would yield, and the job would be lost.
     """
     rank = int(entry.state == JobState.READY)
     return (rank, (entry.epoch, site)) if entry.dormant is None else (rank - 2, (entry.dormant, site))

@@ -17,7 +17,7 @@ from types import MappingProxyType
 from typing import Any, Final, Protocol
 
 from google.protobuf.message import DecodeError
-from msgspec import UNSET, Struct, UnsetType
+from msgspec import Struct
 
 from mesh.common.codec import decode, encode
 from mesh.daemon.jobs.model import ModelInfo
@@ -87,7 +87,7 @@ class _SentRing(Struct):
         return RingRecord(self.id, self.counter, plan, self.is_placed, self.is_scaled, self.has_standbys, target, home)
 
 
-class _SentJob(Struct, kw_only=True):
+class _SentJob(Struct):
     """A job as its successors get it. Most fields are those of `JobRecord`."""
 
     id: str
@@ -101,7 +101,7 @@ class _SentJob(Struct, kw_only=True):
     submissions: dict[str, int]
     keep_alive_s: float
     claimed_bytes: int
-    quota_bytes: Quota = 0
+    quota_bytes: Quota
     counter: int
     plan: dict[str, Any] | None
     dials: list[tuple[str, str, str]]
@@ -117,15 +117,9 @@ class _SentJob(Struct, kw_only=True):
     weights: bytes
     foreground: dict[str, int]
     listed: tuple[str, str]
-    #: Beside the other constraints, because release 0.4 refuses those that it does not know.
-    spare_weights: bool | UnsetType | None = UNSET
-    fallbacks: Fallbacks | UnsetType = UNSET
-    #: In place of `objective=fewest_sites`, which release 0.5 refuses. Its default means the same.
-    fewest_sites: bool | UnsetType = UNSET
-    rings: list[_SentRing] | UnsetType = UNSET
-    #: The constraints `survive` and `max_pause_s`, which release 0.5 refuses. It serves without them.
-    goal: dict[str, Any] | UnsetType = UNSET
-    unloaded: bool | UnsetType = UNSET
+    fallbacks: Fallbacks
+    rings: list[_SentRing]
+    unloaded: bool
 
 
 def pack_job(job: OwnedJob, info: ModelInfo | None, appointment: bytes, weights: bytes = b"") -> bytes:
@@ -139,17 +133,12 @@ def pack_job(job: OwnedJob, info: ModelInfo | None, appointment: bytes, weights:
 
 def pack_record(record: JobRecord, appointment: bytes, weights: bytes) -> bytes:
     """Serialise a record for another site. See `pack_job`."""
-    is_fewest_sites = record.constraints.get("objective") == "fewest_sites"
-    apart = ("spare_weights", "objective") if is_fewest_sites else ("spare_weights",)
     sent = _SentJob(
         id=record.id,
         model=shown(record.model),
         strategy=record.strategy,
-        constraints={key: value for key, value in record.constraints.items() if key not in (*apart, *record.goal)},
-        goal=record.goal or UNSET,
-        unloaded=record.is_unloaded or UNSET,
-        fewest_sites=is_fewest_sites or UNSET,
-        spare_weights=record.constraints.get("spare_weights", UNSET),
+        constraints=record.constraints,
+        unloaded=record.is_unloaded,
         names=list(record.names),
         alone=record.alone,
         submitter=record.submitter,
@@ -160,7 +149,7 @@ def pack_record(record: JobRecord, appointment: bytes, weights: bytes) -> bytes:
         quota_bytes=quota_document(record.quota_bytes),
         counter=record.counter,
         plan=None if record.plan is None else dict(record.plan.to_dict()),
-        rings=list(map(_SentRing.of, record.rings)) or UNSET,
+        rings=list(map(_SentRing.of, record.rings)),
         dials=[(*pair, site) for pair, site in record.dials.items()],
         successors=record.successors,
         info=None if record.info is None else info_document(record.info),
@@ -174,7 +163,7 @@ def pack_record(record: JobRecord, appointment: bytes, weights: bytes) -> bytes:
         weights=weights,
         foreground=dict(record.foreground),
         listed=(record.listed, record.listed_by),
-        fallbacks=record.fallbacks if record.fallbacks.taken else UNSET,
+        fallbacks=record.fallbacks,
     )
     return encode(sent)
 
@@ -199,13 +188,7 @@ class RecordedJob:
             sent = decode(packed, _SentJob)
             if sent.id != job:
                 raise ValueError("the record of another job")
-            constraints: dict[str, Any] = sent.constraints | (
-                {} if sent.spare_weights is UNSET else {"spare_weights": sent.spare_weights}
-            )
-            if sent.goal is not UNSET:
-                constraints |= sent.goal
-            if sent.fewest_sites is True:
-                constraints["objective"] = "fewest_sites"
+            constraints = sent.constraints
             if constraints.get("priority", 0) > 0:
                 del constraints["priority"]
             info = None if sent.info is None else read_info(sent.info)
@@ -230,7 +213,7 @@ class RecordedJob:
                 appointments=sent.appointments,
                 counter=sent.counter,
                 plan=None if sent.plan is None else Plan.from_dict(sent.plan),
-                rings=() if sent.rings is UNSET else tuple(ring.read() for ring in sent.rings),
+                rings=tuple(ring.read() for ring in sent.rings),
                 dials={(one, other): site for one, other, site in sent.dials},
                 workload=sent.workload,
                 work=sent.work,
@@ -241,8 +224,8 @@ class RecordedJob:
                 offer=sent.weights,
                 listed=listed,
                 listed_by=listed_by,
-                is_unloaded=sent.unloaded is True,
-                fallbacks=Fallbacks() if sent.fallbacks is UNSET else sent.fallbacks,
+                is_unloaded=sent.unloaded,
+                fallbacks=sent.fallbacks,
             )
             recorded = record.job(is_deployed=True)
             if (info is None) == (not recorded.workload) or not recorded.sites:
