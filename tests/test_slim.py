@@ -143,9 +143,3 @@ def test_drills_refuse_safetensors_before_a_download(command, monkeypatch, capsy
     monkeypatch.delattr(ground, "resolve")
     assert main([*command.split(), "--model", "gpt2"])
     assert capsys.readouterr() == ("", f"error: {needs_pytorch('it')}\n")
-
-
-def test_an_upgrade_is_refused_before_the_earlier_release_starts(monkeypatch, capsys):
-    monkeypatch.setattr("simulations.drills.earlier.has_pytorch", lambda: False)
-    assert main(["drill", "run", "rolling-upgrade"]) == 2
-    assert install_pytorch() in capsys.readouterr().err

@@ -16,7 +16,7 @@ ROLLING_UPGRADE, TWO_HOMES = "rolling-upgrade", "two-homes"
 SLEEP_AND_WAKE, LOSE_REGION, SLOW_LINKS = "sleep-and-wake", "lose-region", "slow-links"
 #: The descriptions of the drills that have no file.
 CODED: Final = {
-    ROLLING_UPGRADE: "sites of the earlier release are upgraded one after the other, under load",
+    ROLLING_UPGRADE: "sites of an earlier build are upgraded one after the other, under load",
     TWO_HOMES: "two homes and a hub share a model through reboots, new addresses and a night",
     SLEEP_AND_WAKE: "a PC and a priced machine sleep, wake for requests, and one is preempted",
     LOSE_REGION: "kill -9 of the region with the job's owner and the authority, under load",

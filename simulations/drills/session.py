@@ -218,7 +218,8 @@ def _upgrades(options: _Options, repeats: int) -> Iterator[DrillReport]:
     if sites < upgrade.MIN_SITES:
         raise ConfigError(f"--sites {sites}: {ROLLING_UPGRADE} takes at least {upgrade.MIN_SITES}")
     prompt = prompt_of(options.text) if options.text else STORY if wanted["dtype"] else COUNTING
-    with ending_on_signals(), earlier_command(options.earlier) as command:
+    command = earlier_command(options.earlier)
+    with ending_on_signals():
         folder, apart = str(model_folder(options.model)), sites_apart(sites, options.rtt)
         whole_bytes, _ = memory_for(model_from(folder), sites - 1, sites - 2, wanted["context"], wanted.get("backend"))
         settings = {"preload": True, "transport": options.transport}

@@ -1,8 +1,8 @@
-"""The drill `rolling-upgrade`: a mesh of the earlier release is upgraded site by site while two jobs answer.
+"""The drill `rolling-upgrade`: a mesh of the earlier build is upgraded site by site while two jobs answer.
 
 Each ring has one site fewer than the mesh, so while a site is away the rings consist of all the others. They pass
-through every share of the earlier release: all, a majority, a minority, none. The first job's owner is upgraded last.
-The second job is submitted at the first upgraded site, so that each release owns a job over workers of the other.
+through every share of the earlier build: all, a majority, a minority, none. The first job's owner is upgraded last.
+The second job is submitted at the first upgraded site, so that each build owns a job over workers of the other.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from simulations.latency import Matrix
 from simulations.processes import POLL_S, DrillError, SiteSpec
 from topology.scenario import FaultAction
 
-#: With fewer sites no ring has both a majority and a minority of the earlier release.
+#: With fewer sites no ring has both a majority and a minority of the earlier build.
 MIN_SITES: Final = 4
 #: The length of an answer.
 TOKENS: Final = 64
@@ -36,7 +36,7 @@ TOKENS: Final = 64
 
 @contextlib.contextmanager
 def earlier_sites(apart: Matrix, earlier: Sequence[str], memory_bytes: int, **settings: Any) -> Iterator[MixedFleet]:
-    """Start sites of the `earlier` release on loopback, and yield their fleet once they all see each other.
+    """Start sites of the `earlier` build on loopback, and yield their fleet once they all see each other.
 
     `apart` gives their names and the round trips between them.
     """
@@ -47,7 +47,7 @@ def earlier_sites(apart: Matrix, earlier: Sequence[str], memory_bytes: int, **se
 
 
 class RollingUpgrade:
-    """One run of the rolling-upgrade drill, on a fleet that begins with the earlier release at every site."""
+    """One run of the rolling-upgrade drill, on a fleet that begins with the earlier build at every site."""
 
     def __init__(self, fleet: MixedFleet, model: str, constraints: Mapping[str, Any]) -> None:
         self._fleet = fleet
@@ -100,13 +100,13 @@ class RollingUpgrade:
                 record.note(await self._ring_without(job, site))
             record.saw(await self._jobs[0].refresh())
             await self._flowing()
-            record.note(f"start with this release: {site}")
+            record.note(f"start with this build: {site}")
             await trio.to_thread.run_sync(fleet.upgrade, site)
             await trio.to_thread.run_sync(DrillSites(fleet).settle)
             if len(self._jobs) == 1:
                 streams.start_soon(self._keep_asking, await self._serve(site), question, record)
                 await trio.to_thread.run_sync(self._use_earlier_client, site, question)
-                record.note(f"{site} serves a second job, also to a client of the earlier release")
+                record.note(f"{site} serves a second job, also to a client of the earlier build")
         await self._flowing()
         await self._check_versions()
 
@@ -153,14 +153,14 @@ class RollingUpgrade:
         return f"{site} ({'new' if site in self._fleet.upgraded else 'old'})"
 
     def _use_earlier_client(self, site: str, question: Question) -> None:
-        """Call an upgraded peer with the earlier release's commands. Raises DrillError."""
+        """Call an upgraded peer with the earlier build's commands. Raises DrillError."""
         run = self._fleet.run_earlier
         options = ("--peer", self._fleet.address(site), "--json")
         run("topology", *options)
         answer = run("generate", self._jobs[-1].id, str(question.prompt), "--max-tokens", str(UNDER_WAY), *options)
         tokens = json.loads(answer)["token_ids"]
         if not tokens or tokens != list(question.expected[: len(tokens)]):
-            raise DrillError(f"the client of the earlier release got other tokens from {site}: {tokens}")
+            raise DrillError(f"the client of the earlier build got other tokens from {site}: {tokens}")
 
     async def _check_versions(self) -> None:
         """Raise DrillError unless the first site reports the present version for every member."""

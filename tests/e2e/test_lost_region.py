@@ -11,10 +11,9 @@ import openai
 import pytest
 
 import mesh
-from simulations.drills.earlier import PREVIOUS_RELEASE, MixedFleet, earlier_command
-from simulations.processes import Fleet, SiteSpec, wait_converged
+from simulations.drills.earlier import MixedFleet
+from simulations.processes import MESH, Fleet, SiteSpec, wait_converged
 from tests.support.e2e.friends import WAIT_S, until, until_answer
-from tests.support.e2e.history import in_history
 from tests.support.paths import SMOLLM
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -61,11 +60,9 @@ def test_the_ring_in_the_other_region_answers_on_when_the_owners_region_is_lost(
 
 @pytest.mark.parametrize("order", ["abc", "cba"], ids=["owner first", "owner last"])
 def test_a_job_with_two_rings_answers_through_a_rolling_upgrade(tiny, order):
-    if not in_history(PREVIOUS_RELEASE):
-        pytest.skip(f"this copy of the source has no git history with {PREVIOUS_RELEASE}")
     sites, rtts_ms = in_regions(*"abc")
     prompt, options, done = list(range(3, 30)), {"max_tokens": 40, "ignore_eos": True, "temperature": 0}, Event()
-    with earlier_command(None) as earlier, MixedFleet(sites, earlier, rtts_ms=rtts_ms) as fleet:
+    with MixedFleet(sites, MESH, rtts_ms=rtts_ms) as fleet:
         wait_converged(fleet, "a", WAIT_S)
         with mesh.connect(fleet.address("a"), token=fleet.token) as client, ThreadPoolExecutor(1) as threads:
             job = client.submit(str(tiny), "auto", {"replicas": 2, "context": 128}).wait(4 * WAIT_S)

@@ -1,11 +1,9 @@
-"""The release before this one, from the git history, is upgraded site by site while it answers."""
+"""A mesh of this build is restarted site by site, as for an upgrade, while it answers."""
 
 import json
 
 import pytest
 
-from simulations.drills.earlier import PREVIOUS_RELEASE
-from tests.support.e2e.history import in_history
 from tests.support.e2e.small import command, ended
 
 #: Round trips in ms. With longer ones the test waits for tokens; with shorter ones the streams take all processors.
@@ -14,8 +12,6 @@ NEAR = ",a,b,c,d\na,0,30,30,30\nb,30,0,30,30\nc,30,30,0,30\nd,30,30,30,0\n"
 
 @pytest.mark.long
 def test_a_mesh_is_upgraded_site_by_site_and_no_token_changes(tiny, tmp_path):
-    if not in_history(PREVIOUS_RELEASE):
-        pytest.skip(f"this copy of the source has no git history with {PREVIOUS_RELEASE}")
     (rtt := tmp_path / "near.csv").write_text(NEAR)
     status, out, err = ended(command("drill", "run", "rolling-upgrade", "--model", tiny, "--rtt", rtt, "--json"), 600.0)
     assert out, err
@@ -23,6 +19,6 @@ def test_a_mesh_is_upgraded_site_by_site_and_no_token_changes(tiny, tmp_path):
     assert status == 0, (run["checks"], run["errors"])
     events = [event["what"] for fault in run["faults"] for event in fault["events"]]
     rings = [what.split(": ") for what in events if what.startswith("job of ")]
-    # Whether the owner is of the earlier release, and how many of the three stages are.
+    # Whether the owner is of the earlier build, and how many of the three stages are.
     mixes = {("(old)" in owner, stages.count("(old)")) for owner, stages in rings}
     assert mixes >= {(True, 3), (True, 2), (True, 1), (False, 2), (False, 1), (False, 0)}

@@ -11,12 +11,15 @@ from mesh.protocol.values import JobStatus
 from simulations.drills.answers import Answer
 from simulations.drills.catalogue import CODED, descriptions, read_drill
 from simulations.drills.checks import CHECKS
+from simulations.drills.earlier import earlier_command
 from simulations.drills.faults import described
 from simulations.drills.ground import device_for, memory_for, sites_apart
 from simulations.drills.record import DrillRecord
 from simulations.drills.roles import Role, aimed, cast, most_lost, named_roles
 from simulations.drills.routers import without_links
+from simulations.processes import MESH
 from simulations.rehearsal.page import page
+from tests.support.paths import ROOT
 from topology import Device, Link, ModelSpec, Site, Snapshot, partition
 from topology.scenario import FaultAction, Metric, TimedFault
 
@@ -73,6 +76,28 @@ def test_a_job_needs_every_site_at_first_and_none_of_the_lost(sites, lost):
 def test_a_wrong_option_is_refused_before_any_site_starts(wrong, capsys):
     assert main(["drill", "run", "kill-stage", *wrong]) == 2
     assert capsys.readouterr().err.startswith(f"error: {wrong[0]}")
+
+
+@pytest.mark.parametrize(
+    ("version", "refusal"),
+    [
+        ('THIS_RELEASE = ("0.6.0", 3, 5)', "Isthmus 0.6.0 (protocols 3 to 5) shares no protocol"),
+        ("", "it has no build"),
+    ],
+)
+def test_an_upgrade_from_a_build_without_a_common_protocol_is_refused_in_one_line(tmp_path, capsys, version, refusal):
+    for package in ("mesh", "topology", "transport"):
+        (tmp_path / package).mkdir()
+        (tmp_path / package / "__init__.py").touch()
+    (tmp_path / "mesh" / "version.py").write_text(version)
+    assert main(["drill", "run", "rolling-upgrade", "--earlier", str(tmp_path)]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith(f"error: --earlier {tmp_path}: {refusal}")
+
+
+def test_an_upgrade_begins_with_this_build_or_with_any_that_shares_its_protocol():
+    assert earlier_command(None) == MESH
+    assert f"PYTHONPATH={ROOT}" in earlier_command(ROOT)
 
 
 @pytest.mark.parametrize("wrong", [("--earlier", "/no/such/python"), ("--sites", "3")])

@@ -72,8 +72,8 @@ def run(
         Path | None,
         typer.Option(
             metavar="PATH",
-            help="For `rolling-upgrade`: a Python interpreter with the earlier release, or a folder with its source "
-            "[default: from the checkout's git history].",
+            help="For `rolling-upgrade`: a Python interpreter with an earlier build of the same protocol, or a folder "
+            "with its source [default: this build].",
         ),
     ] = None,
     site: Annotated[
