@@ -123,7 +123,7 @@ class JobsReply(_message.Message):
 
     @_builtins.property
     def route(self) -> Global___NameRoute:
-        """absent without a name, and from peers up to release 0.3"""
+        """absent without a name"""
 
     def __init__(
         self,
@@ -714,9 +714,7 @@ class ChatMessage(_message.Message):
     more_json: _builtins.str
     """an object with further keys for the chat template, such as tool_calls"""
     @_builtins.property
-    def images(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChatImage]:
-        """owners before 0.2.0 refuse the request for the `images` in its `sampling`"""
-
+    def images(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChatImage]: ...
     def __init__(
         self,
         *,
@@ -775,7 +773,7 @@ class GenerateRequest(_message.Message):
         begin: _builtins.str
         """the first words of the answer, which the model continues; not with text_options"""
         go_template: _builtins.str
-        """a Modelfile's TEMPLATE; owners before 0.4.0 ignore it"""
+        """a Modelfile's TEMPLATE"""
         drops_turns: _builtins.bool
         """if the context cannot hold the chat, its oldest messages are left out"""
         @_builtins.property
@@ -831,7 +829,6 @@ class GenerateRequest(_message.Message):
     FORWARDED_FIELD_NUMBER: _builtins.int
     CACHE_SALT_FIELD_NUMBER: _builtins.int
     CONTEXT_FIELD_NUMBER: _builtins.int
-    PENALTY_WINDOW_FIELD_NUMBER: _builtins.int
     TEXT_OPTIONS_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     text: _builtins.str
@@ -855,8 +852,6 @@ class GenerateRequest(_message.Message):
     """a secret in the keys of the prefix cache on disk; the first peer fills it in"""
     context: _builtins.int
     """a job that was given no context grows to so many tokens, if there is room"""
-    penalty_window: _builtins.int
-    """as in SamplingParams; the owner passes it on to a ring of protocol 4"""
     @_builtins.property
     def chat(self) -> Global___GenerateRequest.Chat: ...
     @_builtins.property
@@ -896,20 +891,14 @@ class GenerateRequest(_message.Message):
         forwarded: _builtins.bool = ...,
         cache_salt: _builtins.bytes = ...,
         context: _builtins.int = ...,
-        penalty_window: _builtins.int | None = ...,
         text_options: Global___TextOptions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_penalty_window", b"_penalty_window", "chat", b"chat", "inputs", b"inputs", "penalty_window", b"penalty_window", "prompt", b"prompt", "text", b"text", "text_options", b"text_options", "tokens", b"tokens"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["chat", b"chat", "inputs", b"inputs", "prompt", b"prompt", "text", b"text", "text_options", b"text_options", "tokens", b"tokens"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_penalty_window", b"_penalty_window", "cache_salt", b"cache_salt", "chat", b"chat", "context", b"context", "forwarded", b"forwarded", "ignore_eos", b"ignore_eos", "inputs", b"inputs", "job", b"job", "max_tokens", b"max_tokens", "penalty_window", b"penalty_window", "priority", b"priority", "prompt", b"prompt", "received", b"received", "request", b"request", "sampling", b"sampling", "stop", b"stop", "text", b"text", "text_options", b"text_options", "timings", b"timings", "tokens", b"tokens", "undrafted", b"undrafted", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_salt", b"cache_salt", "chat", b"chat", "context", b"context", "forwarded", b"forwarded", "ignore_eos", b"ignore_eos", "inputs", b"inputs", "job", b"job", "max_tokens", b"max_tokens", "priority", b"priority", "prompt", b"prompt", "received", b"received", "request", b"request", "sampling", b"sampling", "stop", b"stop", "text", b"text", "text_options", b"text_options", "timings", b"timings", "tokens", b"tokens", "undrafted", b"undrafted", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__penalty_window: _TypeAlias = _typing.Literal["penalty_window"]  # noqa: Y015
-    _WhichOneofArgType__penalty_window: _TypeAlias = _typing.Literal["_penalty_window", b"_penalty_window"]  # noqa: Y015
     _WhichOneofReturnType_prompt: _TypeAlias = _typing.Literal["text", "chat", "tokens", "inputs"]  # noqa: Y015
     _WhichOneofArgType_prompt: _TypeAlias = _typing.Literal["prompt", b"prompt"]  # noqa: Y015
-    @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__penalty_window) -> _WhichOneofReturnType__penalty_window | None: ...
-    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_prompt) -> _WhichOneofReturnType_prompt | None: ...
 
 Global___GenerateRequest: _TypeAlias = GenerateRequest  # noqa: Y015
@@ -941,7 +930,7 @@ Global___PoolingInput: _TypeAlias = PoolingInput  # noqa: Y015
 
 @_typing.final
 class PoolingInputs(_message.Message):
-    """What to embed, or to rank. Owners before 0.2.0 refuse the request for the `pooling` in its `sampling`."""
+    """What to embed, or to rank."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1006,7 +995,7 @@ Global___PooledOutput: _TypeAlias = PooledOutput  # noqa: Y015
 @_typing.final
 class TextOptions(_message.Message):
     """How the owner of a job renders a prompt and writes the answer. With these options the text of a chat's answer keeps
-    the special tokens that mark reasoning and tool calls. Owners before 0.2.0 ignore them: see `knows_text_options`.
+    the special tokens that mark reasoning and tool calls.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1041,7 +1030,7 @@ class TextOptions(_message.Message):
     answer_schema: _builtins.str
     """the answer is JSON of this schema, or calls of tools"""
     as_ollama: _builtins.bool
-    """Owners before 0.5.0 ignore the following. See mesh.frontend.prompt_rules.
+    """For the following see mesh.frontend.prompt_rules.
     the request came by one of ollama's routes
     """
     suffix: _builtins.str
@@ -1094,7 +1083,6 @@ class Tokenized(_message.Message):
     TOKEN_IDS_FIELD_NUMBER: _builtins.int
     TEXT_FIELD_NUMBER: _builtins.int
     CONTEXT_FIELD_NUMBER: _builtins.int
-    KNOWS_TEXT_OPTIONS_FIELD_NUMBER: _builtins.int
     CAN_REASON_FIELD_NUMBER: _builtins.int
     READS_IMAGES_FIELD_NUMBER: _builtins.int
     EMBEDS_FIELD_NUMBER: _builtins.int
@@ -1104,7 +1092,6 @@ class Tokenized(_message.Message):
     """with special tokens"""
     context: _builtins.int
     """of the job, in tokens"""
-    knows_text_options: _builtins.bool
     can_reason: _builtins.bool
     """the model's template has marks for reasoning"""
     reads_images: _builtins.bool
@@ -1123,7 +1110,6 @@ class Tokenized(_message.Message):
         token_ids: _abc.Iterable[_builtins.int] | None = ...,
         text: _builtins.str = ...,
         context: _builtins.int = ...,
-        knows_text_options: _builtins.bool = ...,
         can_reason: _builtins.bool = ...,
         reads_images: _builtins.bool = ...,
         embeds: _builtins.bool = ...,
@@ -1132,7 +1118,7 @@ class Tokenized(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_insert", b"can_insert", "can_reason", b"can_reason", "context", b"context", "embeds", b"embeds", "is_encoder", b"is_encoder", "knows_text_options", b"knows_text_options", "reads_images", b"reads_images", "text", b"text", "token_ids", b"token_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_insert", b"can_insert", "can_reason", b"can_reason", "context", b"context", "embeds", b"embeds", "is_encoder", b"is_encoder", "reads_images", b"reads_images", "text", b"text", "token_ids", b"token_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1202,7 +1188,6 @@ class GenerateEvent(_message.Message):
     WAITING_FOR_FIELD_NUMBER: _builtins.int
     PEERS_FIELD_NUMBER: _builtins.int
     WORKING_FIELD_NUMBER: _builtins.int
-    KNOWS_TEXT_OPTIONS_FIELD_NUMBER: _builtins.int
     REASONING_END_FIELD_NUMBER: _builtins.int
     STOP_STRING_FIELD_NUMBER: _builtins.int
     OWN_MARKS_JSON_FIELD_NUMBER: _builtins.int
@@ -1225,8 +1210,6 @@ class GenerateEvent(_message.Message):
     """the job waits for this since a loss, and goes on when it is there"""
     working: _builtins.bool
     """nothing has come, but the workers that have the request got on since the last event"""
-    knows_text_options: _builtins.bool
-    """on the first event"""
     reasoning_end: _builtins.str
     """with `reasoning`: the mark that ends it; empty for "</think>" """
     stop_string: _builtins.str
@@ -1267,7 +1250,6 @@ class GenerateEvent(_message.Message):
         waiting_for: _builtins.str = ...,
         peers: _abc.Iterable[_builtins.str] | None = ...,
         working: _builtins.bool = ...,
-        knows_text_options: _builtins.bool = ...,
         reasoning_end: _builtins.str = ...,
         stop_string: _builtins.str = ...,
         own_marks_json: _builtins.str = ...,
@@ -1275,7 +1257,7 @@ class GenerateEvent(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["output", b"output"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["finish_reason", b"finish_reason", "full_context", b"full_context", "knows_text_options", b"knows_text_options", "logprobs", b"logprobs", "output", b"output", "own_marks_json", b"own_marks_json", "peers", b"peers", "prompt_logprobs", b"prompt_logprobs", "prompt_tokens", b"prompt_tokens", "reasoning", b"reasoning", "reasoning_end", b"reasoning_end", "stop_string", b"stop_string", "text", b"text", "timings_json", b"timings_json", "token_ids", b"token_ids", "turn_json", b"turn_json", "waiting_for", b"waiting_for", "working", b"working"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["finish_reason", b"finish_reason", "full_context", b"full_context", "logprobs", b"logprobs", "output", b"output", "own_marks_json", b"own_marks_json", "peers", b"peers", "prompt_logprobs", b"prompt_logprobs", "prompt_tokens", b"prompt_tokens", "reasoning", b"reasoning", "reasoning_end", b"reasoning_end", "stop_string", b"stop_string", "text", b"text", "timings_json", b"timings_json", "token_ids", b"token_ids", "turn_json", b"turn_json", "waiting_for", b"waiting_for", "working", b"working"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1376,7 +1376,7 @@ class DirectEvent(_message.Message):
 
     @_builtins.property
     def finished(self) -> _containers.RepeatedCompositeFieldContainer[Global___FinishedRequest]:
-        """those requests, for the job's next plan; sites before 0.6 send none"""
+        """those requests, for the job's next plan"""
 
     def __init__(
         self,
