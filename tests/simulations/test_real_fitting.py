@@ -71,12 +71,20 @@ def test_the_peers_share_no_setting_and_no_folder_with_a_running_mesh(monkeypatc
     assert not own.exists()
 
 
-def test_an_owner_that_is_cut_off_does_not_hide_its_successor():
-    def status(owner, state):
-        return JobStatus("id", "small", state, owner, 2, 0, 0, "", "", None)
+def status(owner, state):
+    return JobStatus("id", "small", state, owner, 2, 0, 0, "", "", None)
 
+
+def test_an_owner_that_is_cut_off_does_not_hide_its_successor():
     watcher = Watcher(None, "ab", {"job": status("a", "ready")}, zero_s=0.0)
     for owner, state in ("b", "recovering"), ("a", "recovering"), ("b", "ready"), ("a", "recovering"), ("b", "ready"):
         watcher.note_job(owner, status(owner, state))
     seen = [(job.owner, job.state) for job in watcher.observations.jobs]
     assert seen == [("a", "ready"), ("b", "recovering"), ("b", "ready")]
+
+
+def test_the_first_owner_counts_again_once_its_rival_has_yielded():
+    watcher = Watcher(None, "ab", {"job": status("a", "ready")}, zero_s=0.0)
+    for site, owner in ("b", "b"), ("a", "a"), ("b", "a"), ("a", "a"):
+        watcher.note_job(site, status(owner, "ready"))
+    assert [job.owner for job in watcher.observations.jobs] == ["a", "b", "a"]

@@ -88,7 +88,7 @@ class Watcher:
     def note_job(self, site: str, status: JobStatus) -> None:
         """Record what `site` says of a job, if it is the owner.
 
-        Both sides of a cut may have an owner. The later one counts, unless only the earlier one serves.
+        Both sides of a cut may have an owner. The later one counts until it yields, unless only the earlier one serves.
         """
         is_new_claim = (site, status.id) not in self._claims
         if status.owner != site:
@@ -96,7 +96,8 @@ class Watcher:
             return
         self._claims.add((site, status.id))
         before = self._latest[status.id]
-        if not (site == before.owner or is_new_claim or status.state == JobState.READY != before.state):
+        has_rival = site != before.owner and (before.owner, status.id) in self._claims
+        if has_rival and not (is_new_claim or status.state == JobState.READY != before.state):
             return
         self._latest[status.id] = status
         if _change_of(status) != _change_of(before):
