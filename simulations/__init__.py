@@ -12,7 +12,7 @@ its faults. The real gossip, planner, owners and rings run in virtual time, on s
 loads what it needs at its first use.
 
 In the source, `peers` runs many sites in one process, and `rehearsal` plays a scenario file on them. `processes` starts
-real peers on one machine, `drills` breaks those, and `nat` puts them behind routers.
+real peers on one machine, `rig` breaks those, `nat` puts them behind routers, and `drills` has the named drills.
 """
 
 from __future__ import annotations

@@ -30,13 +30,13 @@ from mesh.names.forms import last_part, without_snapshots
 from mesh.processes.libraries import has_pytorch
 from mesh.protocol.job_states import JobState
 from mesh.protocol.values import JobStatus
-from simulations.drills.answers import IDLE_S, Answer, Question, ask
-from simulations.drills.ground import MODEL, READY_S, DrillSites, ground, memory_for, model_folder
-from simulations.drills.prompts import COUNTING
 from simulations.drills.roles import Role, cast
 from simulations.processes import ending_on_signals
 from simulations.reference import reference_tokens
 from simulations.regions import matrix
+from simulations.rig.answers import IDLE_S, Answer, Question, ask
+from simulations.rig.ground import MODEL, READY_S, DrillSites, ground, memory_for, model_folder
+from simulations.rig.prompts import COUNTING
 
 #: The demo's client connects to the first one. That site owns the job, so it must survive.
 REGIONS = ("frankfurt", "london", "virginia")

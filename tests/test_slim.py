@@ -22,7 +22,7 @@ from mesh.names.listing import listing
 from mesh.names.quantised import with_site
 from mesh.names.rules import ModelIndex
 from mesh.processes.libraries import EXIT_NEEDS_PYTORCH, NO_PYTORCH, install_pytorch, needs_pytorch
-from simulations.drills import ground
+from simulations.rig import ground
 from topology import Device, Site, Snapshot
 
 ROOT = Path(__file__).resolve().parent.parent

@@ -24,9 +24,9 @@ from typing import Any, Final
 import mesh
 from benchmarks.command import command
 from mesh.cli.tables import say, table
-from simulations.drills.ground import rest
-from simulations.drills.prompts import prompt_of
 from simulations.processes import DrillError, Fleet, SiteSpec, ending_on_signals, wait_converged
+from simulations.rig.ground import rest
+from simulations.rig.prompts import prompt_of
 
 DEFAULT_MODEL = Path(__file__).resolve().parents[2] / ".models" / "SmolLM2-135M-Instruct"
 OWNER: Final = "owner"

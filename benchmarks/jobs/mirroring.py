@@ -27,8 +27,8 @@ import mesh
 from benchmarks.command import command
 from benchmarks.jobs.failover import DEFAULT_MODEL, OWNER, RTT_MS, SMALL, TIMEOUT_S, wait_standing_by
 from mesh.cli.tables import say
-from simulations.drills.prompts import prompt_of
 from simulations.processes import Fleet, SiteSpec, ending_on_signals, wait_converged
+from simulations.rig.prompts import prompt_of
 
 SITES: Final = ("frankfurt", "london", "paris")
 DEVICE: Final = "cpu,threads=1,memory=700MiB,flops=50e9,bandwidth=10e9"

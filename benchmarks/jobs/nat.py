@@ -21,10 +21,10 @@ from typing import Any
 import mesh
 from benchmarks.command import command
 from mesh.cli.tables import say, table
-from simulations.drills.ground import rest
 from simulations.nat.fleet import NatFleet
 from simulations.nat.internet import Internet, InternetAccess
 from simulations.processes import ending_on_signals
+from simulations.rig.ground import rest
 from topology.network.pair_report import DIRECT, PUNCHED, RELAYED, pair_reports
 
 DEVICE = "cpu,threads=1,memory=4GiB,flops=50e9,bandwidth=10e9"

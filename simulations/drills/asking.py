@@ -15,11 +15,11 @@ from typing import Final
 
 import mesh
 from mesh.protocol.values import JobStatus
-from simulations.drills.answers import Answer
-from simulations.drills.prompts import COUNTING
 from simulations.drills.record import DrillRecord
 from simulations.nat.typed import TypedFleet
 from simulations.processes import POLL_S, DrillError
+from simulations.rig.answers import Answer
+from simulations.rig.prompts import COUNTING
 
 #: The deadlines of a wait, and of an answer's next token.
 WAIT_S, ANSWER_S = 120.0, 180.0

@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Final
 
 import mesh
-from simulations.drills.answers import Answer
 from simulations.drills.asking import complete, expect, in_mid_answers, ready_job, topology, until
 from simulations.drills.record import DrillRecord
 from simulations.nat.internet import Internet, InternetAccess
 from simulations.nat.typed import TypedFleet
 from simulations.processes import ending_on_signals
+from simulations.rig.answers import Answer
 from topology.scenario import FaultAction
 
 #: The first site of each region has the model's file. The first of all has the authority.

@@ -18,19 +18,19 @@ from mesh.daemon.owner.succession.successor import SETTLED_S
 from mesh.errors import MeshError, NotAllowed
 from mesh.protocol.job_states import JobState
 from mesh.protocol.values import JobStatus
-from simulations.drills.answers import IDLE_S, Answer, Question
 from simulations.drills.catalogue import Drill
-from simulations.drills.ground import LOADING_S, READY_S, DrillSites, rest
-from simulations.drills.prompts import COUNTING, STORY
 from simulations.drills.record import JOB, DrillRecord
 from simulations.drills.roles import Role, aimed, cast, named_roles
 from simulations.drills.routers import RoutedSites
-from simulations.drills.timeline import play_timeline
 from simulations.processes import POLL_S, DrillError
 from simulations.rehearsal.child import Channel, child_process
 from simulations.rehearsal.real.clients import Cue, Entry, Manner, loads_running, send_load
 from simulations.rehearsal.real.watching import Watcher
 from simulations.rehearsal.report import DrillReport
+from simulations.rig.answers import IDLE_S, Answer, Question
+from simulations.rig.ground import LOADING_S, READY_S, DrillSites, rest
+from simulations.rig.prompts import COUNTING, STORY
+from simulations.rig.timeline import play_timeline
 from topology.scenario import FaultAction, MeshScenario, TimedFault
 
 Sites = DrillSites | RoutedSites

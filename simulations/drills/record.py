@@ -10,11 +10,11 @@ from typing import Final
 from mesh.cli.models.explain import recovery_line
 from mesh.protocol.job_states import JobState
 from mesh.protocol.values import JobStatus
-from simulations.drills.answers import Answer
 from simulations.drills.checks import CHECKS
 from simulations.rehearsal.observations import Observations, ObservedRequest
 from simulations.rehearsal.real.watching import observed_job
 from simulations.rehearsal.report import DrillReport, report_of
+from simulations.rig.answers import Answer
 from topology.scenario import FaultAction, MeshScenario, Metric, ScenarioJob, ScenarioLoad, TimedFault
 from topology.snapshot import Snapshot
 

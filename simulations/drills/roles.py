@@ -8,7 +8,7 @@ from dataclasses import replace
 from enum import StrEnum, auto
 from typing import Final
 
-from simulations.drills.faults import hits_whole_sites
+from simulations.rig.faults import hits_whole_sites
 from topology.plan import Plan
 from topology.scenario import FaultAction, MeshScenario, TimedFault
 

@@ -15,7 +15,6 @@ from mesh.cli.models.offline import model_from
 from mesh.cli.tables import say, table
 from mesh.errors import ConfigError, MeshError
 from simulations.drills import lose_region, sleep_and_wake, slow_links, two_homes, upgrade
-from simulations.drills.answers import IDLE_S, Question
 from simulations.drills.catalogue import (
     LOSE_REGION,
     ROLLING_UPGRADE,
@@ -27,8 +26,17 @@ from simulations.drills.catalogue import (
     read_drill,
 )
 from simulations.drills.earlier import earlier_command
-from simulations.drills.faults import needs_links
-from simulations.drills.ground import (
+from simulations.drills.perform import Sites, perform
+from simulations.drills.recording import recording
+from simulations.drills.roles import OF_ROUTERS, Role, most_lost, named_roles
+from simulations.drills.routers import routed_sites, without_links
+from simulations.processes import ending_on_signals
+from simulations.rehearsal.output import check_output, say_lines, showing_progress, write_page
+from simulations.rehearsal.page import page
+from simulations.rehearsal.report import DrillReport
+from simulations.rig.answers import IDLE_S, Question
+from simulations.rig.faults import needs_links
+from simulations.rig.ground import (
     default_dtype,
     device_for,
     gguf_file,
@@ -38,16 +46,8 @@ from simulations.drills.ground import (
     rest,
     sites_apart,
 )
-from simulations.drills.perform import Sites, perform
-from simulations.drills.prompts import COUNTING, STORY, prompt_of
-from simulations.drills.recording import recording
-from simulations.drills.roles import OF_ROUTERS, Role, most_lost, named_roles
-from simulations.drills.routers import routed_sites, without_links
-from simulations.drills.surroundings import join_trio_threads
-from simulations.processes import ending_on_signals
-from simulations.rehearsal.output import check_output, say_lines, showing_progress, write_page
-from simulations.rehearsal.page import page
-from simulations.rehearsal.report import DrillReport
+from simulations.rig.prompts import COUNTING, STORY, prompt_of
+from simulations.rig.surroundings import join_trio_threads
 from topology import ConstraintError, Constraints
 from transport import available
 

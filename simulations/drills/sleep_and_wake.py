@@ -25,12 +25,12 @@ import mesh
 from mesh.cli.toml import dumps
 from mesh.common.address import PORT
 from mesh.names.forms import listed_name
-from simulations.drills.answers import Answer
 from simulations.drills.asking import complete, expect, in_mid_answers, ready_job, topology, until
 from simulations.drills.record import DrillRecord
 from simulations.nat.internet import Internet
 from simulations.nat.typed import TypedFleet
 from simulations.processes import POLL_S, ending_on_signals
+from simulations.rig.answers import Answer
 from topology.scenario import FaultAction
 
 LAPTOP, PC, CLOUD = "laptop", "pc", "cloud"

@@ -8,13 +8,13 @@ from typing import Final
 import numpy as np
 
 from simulations.drills.catalogue import SLOW_LINKS, read_drill
-from simulations.drills.ground import device_for, ground
 from simulations.drills.perform import perform
-from simulations.drills.surroundings import join_trio_threads
 from simulations.latency import Matrix
 from simulations.processes import ending_on_signals
 from simulations.rehearsal.output import showing_progress
 from simulations.rehearsal.report import DrillReport
+from simulations.rig.ground import device_for, ground
+from simulations.rig.surroundings import join_trio_threads
 from topology.scenario import FaultAction
 
 SITES: Final = ("home", "second", "third")

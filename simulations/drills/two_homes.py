@@ -15,13 +15,13 @@ from urllib.request import Request, urlopen
 
 import mesh
 from mesh.daemon.owner.planning.capacity import RECOVERY_TIMEOUT_S
-from simulations.drills.answers import Answer
 from simulations.drills.asking import complete, expect, in_mid_answers, ready_job, topology
-from simulations.drills.prompts import COUNTING
 from simulations.drills.record import DrillRecord
 from simulations.nat.homes import ADA, HUB, KIM, Homes
 from simulations.nat.internet import Internet
 from simulations.processes import DrillError, ending_on_signals
+from simulations.rig.answers import Answer
+from simulations.rig.prompts import COUNTING
 from topology.scenario import FaultAction
 
 #: SmolLM2-135M in four bits needs two such devices under these constraints. A recovery would shorten a longer context,

@@ -20,12 +20,12 @@ from mesh.client import aio
 from mesh.errors import MeshError
 from mesh.protocol.documents import RecoveryReport
 from mesh.version import VERSION
-from simulations.drills.answers import IDLE_S, UNDER_WAY, Answer, Question, ask
 from simulations.drills.earlier import MixedFleet
-from simulations.drills.ground import LOADING_S, READY_S, DrillSites, device_for, pair_rtts_ms
 from simulations.drills.record import DrillRecord
 from simulations.latency import Matrix
 from simulations.processes import POLL_S, DrillError, SiteSpec
+from simulations.rig.answers import IDLE_S, UNDER_WAY, Answer, Question, ask
+from simulations.rig.ground import LOADING_S, READY_S, DrillSites, device_for, pair_rtts_ms
 from topology.scenario import FaultAction
 
 #: With fewer sites no ring has both a majority and a minority of the earlier build.

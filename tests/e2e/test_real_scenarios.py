@@ -8,8 +8,8 @@ import psutil
 import pytest
 
 from mesh.scenarios import build_scenario
-from simulations.drills.ground import gguf_file
 from simulations.rehearsal.real import run_real
+from simulations.rig.ground import gguf_file
 from simulations.wide_area import Sites, WideAreaUnavailable
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]

@@ -8,17 +8,17 @@ import pytest
 
 from mesh.cli import main
 from mesh.protocol.values import JobStatus
-from simulations.drills.answers import Answer
 from simulations.drills.catalogue import CODED, descriptions, read_drill
 from simulations.drills.checks import CHECKS
 from simulations.drills.earlier import earlier_command
-from simulations.drills.faults import described
-from simulations.drills.ground import device_for, memory_for, sites_apart
 from simulations.drills.record import DrillRecord
 from simulations.drills.roles import Role, aimed, cast, most_lost, named_roles
 from simulations.drills.routers import without_links
 from simulations.processes import MESH
 from simulations.rehearsal.page import page
+from simulations.rig.answers import Answer
+from simulations.rig.faults import described
+from simulations.rig.ground import device_for, memory_for, sites_apart
 from tests.support.paths import ROOT
 from topology import Device, Link, ModelSpec, Site, Snapshot, partition
 from topology.scenario import FaultAction, Metric, TimedFault
@@ -224,7 +224,7 @@ def test_sites_are_regions_unless_a_file_says_otherwise(tmp_path):
 def test_a_drill_reuses_no_thread_from_outside_its_network():
     program = """
 import threading, trio
-from simulations.drills.surroundings import join_trio_threads
+from simulations.rig.surroundings import join_trio_threads
 trio._core._thread_cache.IDLE_TIMEOUT = 0.5
 before = trio.run(trio.to_thread.run_sync, threading.current_thread)
 join_trio_threads()

@@ -7,10 +7,10 @@ import pytest
 import trio
 import trio.testing
 
-from simulations.drills.faults import line_under
-from simulations.drills.injector import FleetInjector
-from simulations.drills.timeline import play_timeline
 from simulations.processes import DrillError
+from simulations.rig.faults import line_under
+from simulations.rig.injector import FleetInjector
+from simulations.rig.timeline import play_timeline
 from simulations.wide_area import Line
 from topology.scenario import FaultAction, TimedFault
 

@@ -15,13 +15,13 @@ import trio
 
 import mesh
 from mesh.client import aio
-from simulations.drills.answers import Answer, Question, ask
-from simulations.drills.prompts import COUNTING, diary
 from simulations.processes import POLL_S, DrillError
 from simulations.rehearsal.child import Channel
 from simulations.rehearsal.conversations import AskTurn, begun_turn, send_conversations
 from simulations.rehearsal.observations import ObservedRequest
 from simulations.rehearsal.real.watching import Watcher
+from simulations.rig.answers import Answer, Question, ask
+from simulations.rig.prompts import COUNTING, diary
 from simulations.wide_area import enter
 from topology.scenario import ScenarioLoad
 

@@ -19,9 +19,6 @@ from mesh.client.admin import Admin
 from mesh.devices.vendors.cpu import free_bytes
 from mesh.models.gguf_names import is_gguf
 from mesh.protocol.values import JobStatus
-from simulations.drills.ground import CONVERGE_S, small_gguf
-from simulations.drills.injector import FleetInjector
-from simulations.drills.timeline import play_timeline
 from simulations.processes import DrillError, Fleet, wait_calibrated, wait_converged
 from simulations.rehearsal.child import Channel, child_process
 from simulations.rehearsal.observations import Observations
@@ -30,6 +27,9 @@ from simulations.rehearsal.real.fitting import fitted, on_loopback, unlinked_pai
 from simulations.rehearsal.real.sites import emulated_links, fleet_of, own_environment, place_models
 from simulations.rehearsal.real.speeds import with_devices, with_own_formats, with_slowdown
 from simulations.rehearsal.real.watching import Watcher
+from simulations.rig.ground import CONVERGE_S, small_gguf
+from simulations.rig.injector import FleetInjector
+from simulations.rig.timeline import play_timeline
 from topology.scenario import MeshScenario, ScenarioJob
 from topology.units import format_duration
 

@@ -16,8 +16,8 @@ import networkx as nx
 from mesh.devices.spec import NAME as DEVICE_NAME
 from mesh.errors import ConfigError, PlanError
 from mesh.identity.certificate import NAME as SITE_NAME
-from simulations.drills.faults import hits_whole_sites, needs_links
-from simulations.drills.ground import roomy_snapshot
+from simulations.rig.faults import hits_whole_sites, needs_links
+from simulations.rig.ground import roomy_snapshot
 from simulations.wide_area import MAX_RTT_S
 from topology import Constraints, ModelSpec, Site, partition
 from topology.errors import TopologyError

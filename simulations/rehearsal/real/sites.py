@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from mesh.errors import ConfigError
 from mesh.models.gguf_parts import part_files
-from simulations.drills.surroundings import EmulatedLinks, wide_links
 from simulations.processes import Fleet, SiteSpec
 from simulations.rehearsal.real.fitting import unlinked_pairs
+from simulations.rig.surroundings import EmulatedLinks, wide_links
 from simulations.wide_area import MAX_RATE, MIN_RATE, HomeLine, Line
 from topology import Site
 from topology.network.encodings import LINE_RTT_S

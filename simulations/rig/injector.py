@@ -18,9 +18,9 @@ from typing import Final
 import psutil
 
 import mesh
-from simulations.drills.faults import ENDING_PEERS, hits_whole_sites, is_power_cut
-from simulations.drills.surroundings import BALLAST, EmulatedLinks, fill
 from simulations.processes import POLL_S, DrillError, Fleet
+from simulations.rig.faults import ENDING_PEERS, hits_whole_sites, is_power_cut
+from simulations.rig.surroundings import BALLAST, EmulatedLinks, fill
 from topology.scenario import FaultAction, TimedFault
 
 #: A slowed worker runs for this long between two stops, which is less than a step of a small model takes.

@@ -10,8 +10,8 @@ import threading
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from simulations.drills.faults import is_power_cut, line_under
 from simulations.processes import DrillError, Place
+from simulations.rig.faults import is_power_cut, line_under
 from simulations.wide_area import MAX_RATE, HomeLine, Line, Sites, WideAreaUnavailable, enter, host
 from topology.scenario import TimedFault
 

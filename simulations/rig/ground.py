@@ -17,12 +17,12 @@ from mesh.errors import ConfigError
 from mesh.models.resolve import resolve
 from mesh.names.local import resolve_here
 from mesh.processes.libraries import has_pytorch
-from simulations.drills.faults import needs_links
-from simulations.drills.injector import FleetInjector
-from simulations.drills.surroundings import RATE, EmulatedLinks, small_disk, wide_links
 from simulations.latency import Matrix, load_rtt
 from simulations.processes import POLL_S, DrillError, Fleet, SiteSpec, wait_converged
 from simulations.regions import LOCATIONS, REGIONS, matrix
+from simulations.rig.faults import needs_links
+from simulations.rig.injector import FleetInjector
+from simulations.rig.surroundings import RATE, EmulatedLinks, small_disk, wide_links
 from simulations.wide_area import Line
 from topology import Device, Link, ModelSpec, Site, Snapshot, partition
 from topology.model import GGML

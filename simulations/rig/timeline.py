@@ -9,7 +9,7 @@ from typing import Protocol
 import trio
 
 from mesh.errors import MeshError
-from simulations.drills.faults import described
+from simulations.rig.faults import described
 from topology.scenario import TimedFault
 
 
