@@ -354,7 +354,7 @@ def _request(
     elif type(seed) is int and 0 <= seed < 2**64:
         seed = (seed + index) % 2**64
     given = {**options, "seed": seed}
-    internal = {name: int(given.pop(name)) for name in ("uncached", "penalty_window") if name in given}
+    internal: dict[str, Any] = {name: int(given.pop(name)) for name in ("uncached", "penalty_window") if name in given}
     request = generate_request("", prompt, given)
     if internal:
         request.sampling = replace(SamplingParams.unpack(request.sampling), **internal).pack()

@@ -51,7 +51,8 @@ def test_each_site_that_belongs_has_one_line(presence, capsys, terminal):
     snapshot = Snapshot(tuple(Site(name, "", (CPU, GPU)) for name in SITES), tuple(links))
     rows = presence.rows(SimpleNamespace(site="kim", recent=lambda: snapshot, annotated=lambda found: found))
     job = {"job": "0123456789ab", "name": "pet", "condition": "ready", "context": 4096, "measured_tokens_per_s": 7.25}
-    show_overview({"site": "kim", "sites": rows, "served": [{**job, "note": ""}], "http": "http://127.0.0.1:7780"})
+    status = {"site": "kim", "sites": rows, "problems": [], "http": "http://127.0.0.1:7780"}
+    show_overview({**status, "served": [{**job, "note": ""}]})
     assert [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()] == [
         "site devices free state",
         f"ada - - offline since {time.strftime('%b %d %H:%M', time.localtime(1e9))}, stopped",

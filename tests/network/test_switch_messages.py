@@ -5,7 +5,7 @@ import math
 import msgpack
 import pytest
 
-from mesh.daemon.network.nat.messages import CandidateAddress, PunchOffer, SeenAt, pack_message, read_message
+from mesh.daemon.network.nat.messages import CandidateAddress, PunchOffer, pack_message, read_message
 
 SENT = [
     ["seen", "192.0.2.1:7", b"process"],
@@ -33,8 +33,7 @@ def test_a_message_keeps_its_bytes(items):
     assert pack_message(read_message(items)) == msgpack.packb(items)
 
 
-def test_the_messages_of_earlier_and_later_releases_are_read():
-    assert read_message(["seen", "192.0.2.1:7"]) == SeenAt("192.0.2.1:7")
+def test_the_messages_of_later_releases_are_read():
     later = ["offer", 1, [["192.0.2.1:7", True, False, "more"]], [], True, "more"]
     assert read_message(later) == PunchOffer(1, [CandidateAddress("192.0.2.1:7", True, False)], (), True)
 

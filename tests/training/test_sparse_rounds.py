@@ -137,7 +137,7 @@ def test_what_was_not_sent_yet_outlasts_a_checkpoint(tmp_path):
     np.testing.assert_allclose(second.learner.parameters, first.learner.parameters, atol=1e-6)
 
 
-def test_options_that_do_not_go_together_are_refused_and_auto_stays_with_what_every_release_knows():
+def test_options_that_do_not_go_together_are_refused_and_auto_never_takes_sparse():
     for more in ({"bits": 8}, {"fragments": 2}, {"trim": 1}):
         with pytest.raises(RequestError, match="is not for the strategy sparse"):
             options(**more)

@@ -50,6 +50,8 @@ class _Recorder:
         self._journal = Journal(self._wall_s)
         self._followed: SimulatedSite | None = None
         self._written: dict[str, Any] = {}
+        #: The last state of each site in gossip.
+        self._members: dict[str, str] = {}
         self._detailed: dict[str, tuple[str, int, float]] = {}
 
     def note(self, fault: str) -> None:
@@ -85,8 +87,9 @@ class _Recorder:
             wall=self._wall_s,
         )
         documents.journal = self._journal
-        for name, state in documents.members().items():
-            before = self._written.get("members", {}).get(name)
+        for member in site.peer._gossip.members():
+            name, state, before = member.site, str(member.state), self._members.get(member.site)
+            self._members[name] = state
             if state != before:
                 self._journal.member(state if state != "alive" else "refuted" if before else "joined", name)
         documents.note_jobs()
