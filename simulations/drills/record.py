@@ -99,4 +99,6 @@ class DrillRecord:
                 ObservedRequest(JOB, began_s, tokens_s, ended_s, answer.fault, load=sites.index(answer.site))
             )
         loads = tuple(ScenarioLoad(site or self.first.owner, JOB, 1, 1, streams=1) for site in sites)
-        return MeshScenario(self.snapshot, loads=loads, expectations={Metric.FAILED_REQUESTS: 0}), requests
+        assumed = ("the job was looked at only between steps, so it may have changed sooner than the timeline says",)
+        expected = {Metric.FAILED_REQUESTS: 0.0}
+        return MeshScenario(self.snapshot, loads=loads, expectations=expected, assumptions=assumed), requests
