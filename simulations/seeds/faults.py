@@ -7,7 +7,7 @@ ISSTA 2012): a run with few kinds reaches states that a mixture of all would sel
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any, Final
@@ -22,44 +22,44 @@ JOIN: Final = "join"
 #: A file has no fault without any length, and no slowdown of 1.
 _LEAST: Final = 1e-6
 
-#: The action of each kind of fault that `--faults` and the toy format name.
-KINDS: Final[Mapping[str, FaultAction]] = {
-    "crash": FaultAction.KILL,
-    "wiped": FaultAction.WIPE,
-    "power": FaultAction.LOSE,
-    "leave": FaultAction.STOP,
-    JOIN: FaultAction.JOIN,
-    "drain": FaultAction.DRAIN,
-    "throttled": FaultAction.SLOW,
-    "freeze": FaultAction.FREEZE,
-    "slow": FaultAction.LAG,
-    "drift": FaultAction.DRIFT,
-    "clock": FaultAction.WRONG_TIME,
-    "full": FaultAction.FILL_DISK,
-    "liar": FaultAction.LIE,
-    "crowd": FaultAction.CROWD,
-    "worker": FaultAction.KILL_WORKER,
-    "flap": FaultAction.FLAP,
-    "loss": FaultAction.SLOW,
-    "corrupted": FaultAction.CORRUPT,
-    "narrow": FaultAction.SLOW,
-    "doubled": FaultAction.DUPLICATE,
-    "late": FaultAction.REORDER,
-    "delay": FaultAction.SLOW,
-    "cut-off": FaultAction.CUT,
-    "pair": FaultAction.CUT,
-    "one-way": FaultAction.ONE_WAY,
-    "partition": FaultAction.CUT,
-    "sleep": FaultAction.SUSPEND,
-    "address": FaultAction.RENUMBER,
-    "hub": FaultAction.LOSE,
-    "year": FaultAction.YEAR,
-    "date": FaultAction.WRONG_DATE,
-}
+#: The kinds of faults that seeds draw. Each is an action of a scenario file, with its shape if the action has several.
+KINDS: Final = (
+    "kill",
+    "wipe",
+    "lose",
+    "stop",
+    "join",
+    "drain",
+    "slow",
+    "freeze",
+    "lag",
+    "drift",
+    "wrong_time",
+    "fill_disk",
+    "lie",
+    "crowd",
+    "kill_worker",
+    "flap",
+    "slow:loss",
+    "corrupt",
+    "slow:bandwidth",
+    "duplicate",
+    "reorder",
+    "slow:delay",
+    "cut",
+    "cut:link",
+    "one_way",
+    "cut:half",
+    "suspend",
+    "renumber",
+    "lose:hub",
+    "year",
+    "wrong_date",
+)
 #: Kinds that last long enough for the other sites to give theirs up.
-LASTING: Final = frozenset({"sleep", "hub"})
+LASTING: Final = frozenset({"suspend", "lose:hub"})
 #: Kinds that also hit the link between two of their sites, which a file's `cut` and `slow` of both would spare.
-_SITE_BY_SITE: Final = frozenset({"loss", "narrow", "delay", "cut-off"})
+_SITE_BY_SITE: Final = frozenset({"slow:loss", "slow:bandwidth", "slow:delay", "cut"})
 
 
 @dataclass(frozen=True)
@@ -82,35 +82,40 @@ class Fault:
         return f"{self.kind} of {', '.join(self.sites) or 'all'} at {self.at_s:.1f} s for {self.for_s:.1f} s"
 
     @property
+    def action(self) -> FaultAction:
+        """What the fault does."""
+        return FaultAction(self.kind.partition(":")[0])
+
+    @property
     def ends_s(self) -> float:
         """When the fault ends."""
         return self.at_s + self._length_s
 
     @property
     def _length_s(self) -> float:
-        return max(self.for_s, AWAY_S if self.kind == "leave" else _LEAST)
+        return max(self.for_s, AWAY_S if self.kind == "stop" else _LEAST)
 
     def entries(self) -> list[dict[str, Any]]:
         """The fault as entries of a scenario file."""
-        action, sites = KINDS[self.kind], self.sites
+        action, sites = self.action, self.sites
         entry = {"at": seconds(self.at_s), "for": seconds(self._length_s), "action": action.value, **self._amount()}
         if self.kind in _SITE_BY_SITE:
             return [{**entry, "sites": [site]} for site in sites]
-        if self.kind in ("pair", "one-way"):
+        if self.kind in ("cut:link", "one_way"):
             return [{**entry, "sites": list(sites[:2]), "link": True}]
         return [{**entry, "sites": list(sites)}] if sites or action is FaultAction.CROWD else []
 
     def _amount(self) -> dict[str, Any]:
         match self.kind:
-            case "throttled":
+            case "slow":
                 return {"slowdown": 1.0 + max(_LEAST, 9.0 * self.strength)}
-            case "loss":
+            case "slow:loss":
                 return {"loss": 0.4 * self.strength}
-            case "narrow":
+            case "slow:bandwidth":
                 return {"bandwidth": f"{10.0 ** (6.0 - 1.5 * self.strength):.0f} B/s"}
-            case "delay":
+            case "slow:delay":
                 return {"delay": seconds(0.8 * self.strength)}
-        is_common = KINDS[self.kind] in COMMON_ACTIONS and self.kind != "freeze"
+        is_common = self.action in COMMON_ACTIONS and self.kind != "freeze"
         return {} if is_common else {"strength": self.strength}
 
 
@@ -136,7 +141,7 @@ def draw(chance: random.Random, sites: Sequence[str], until_s: float, kinds: Seq
     kinds = [kind for kind in kinds or KINDS if kind != JOIN]
     if not kinds:
         return ()
-    counts = {"crowd": 0, "date": 1, "pair": 2, "one-way": 2, "partition": len(sites) // 2}
+    counts = {"crowd": 0, "wrong_date": 1, "cut:link": 2, "one_way": 2, "cut:half": len(sites) // 2}
     first_s = min(FIRST_S, until_s / 2)
     longest_s = max(SHORTEST_S, min(LONGEST_S, (until_s - first_s) / 2))
     found = []
@@ -147,7 +152,7 @@ def draw(chance: random.Random, sites: Sequence[str], until_s: float, kinds: Seq
             if kind in LASTING:
                 for_s = longest_s * chance.uniform(1.0, 2.0)
             at_s = chance.uniform(first_s, max(first_s, until_s - for_s))
-            chosen = sites[:1] if kind == "hub" else chance.sample(sites, count)
+            chosen = sites[:1] if kind == "lose:hub" else chance.sample(sites, count)
             found.append(Fault(kind, at_s, for_s, tuple(sorted(chosen)), chance.random()))
     return tuple(sorted(found, key=lambda fault: fault.at_s))
 

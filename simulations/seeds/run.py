@@ -65,11 +65,9 @@ class ScenarioSource:
 
 
 def _read(path: Path, seed: int) -> Document:
-    """The scenario of a file in either format. The seed is added to the file's own, as `mesh drill run` adds it."""
+    """The scenario of a file. The seed is added to the file's own, as `mesh drill run` adds it."""
     document = read_file(path, ConfigError, "scenario")
     try:
-        if isinstance(document, dict) and "memory_gib" in document:
-            return toy.read(document, seed).document()
         table = build_scenario(document).simulator
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from None
@@ -86,10 +84,10 @@ class SeedResult(NamedTuple):
 
 
 def play(document: Document, *, note: Note | None = None, record: Path | None = None) -> RunOutcome:
-    """Run a scenario in this process. A job that cannot start is a violation. Raises ConfigError."""
+    """Run a scenario to its end, in this process. A job that cannot start is a violation. Raises ConfigError."""
     simulation = Simulation(build_scenario(document), note=note)
     try:
-        return simulation.run(record)
+        return simulation.run(record, stops=False)
     except ConfigError:
         raise
     except MeshError as error:

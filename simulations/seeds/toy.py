@@ -1,20 +1,7 @@
 """Toy scenarios: sites with one made-up device each, whose users submit a toy model while faults come and go.
 
 They take a second to run, so the pinned races, the planted bugs and most tests of the control plane use them. A toy
-scenario is drawn from a seed, or read from a file in this short format, and then translated into a scenario file.
-
-faulty_s = 120
-users = 2
-
-[memory_gib]
-frankfurt = 12
-london = 12
-
-[[faults]]
-kind = "power"
-at_s = 30
-for_s = 60
-sites = ["london"]
+scenario is drawn from a seed, and then translated into a scenario file.
 """
 
 from __future__ import annotations
@@ -24,11 +11,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from mesh.errors import ConfigError
 from mesh.scenarios import build_scenario
 from simulations.peers.peer import GIB
 from simulations.peers.power import SleepingMachine
-from simulations.peers.settings import AMPLE_BUDGET, SimulatorSettings, read_settings, settings_table
+from simulations.peers.settings import AMPLE_BUDGET, SimulatorSettings, settings_table
 from simulations.peers.stand_ins import MODEL, toy_site
 from simulations.peers.virtual.network import HOME, SYMMETRIC, Note
 from simulations.peers.virtual.process import chance_of
@@ -47,7 +33,7 @@ ROOMY_GIB = 12.0
 #: The share of users who are their site's account, and that of seeds in which only the hub can be dialled.
 ACCOUNTS, HOMES = 2 / 3, 1 / 3
 #: The faults that are drawn where sites sleep.
-BESIDE_SLEEP = ("crash", "power", "hub", "cut-off", "partition", "pair", "crowd", "worker", "loss")
+BESIDE_SLEEP = ("kill", "lose", "lose:hub", "cut", "cut:half", "cut:link", "crowd", "kill_worker", "slow:loss")
 #: A seed draws the constraints of its first user's job from these.
 CONSTRAINTS: tuple[Mapping[str, Any], ...] = (
     {},
@@ -66,20 +52,20 @@ CONFINED = 0.2
 LARGE_SHAPES, UPLINKS_MBPS = ((60, 6144, 20480), (80, 8192, 28672), (96, 12288, 49152)), (20, 50, 100, 300, 1000)
 FIRST_LOAD_S = 45.0
 BESIDE_WEIGHTS = (
-    "crash",
-    "wiped",
-    "power",
-    "leave",
+    "kill",
+    "wipe",
+    "lose",
+    "stop",
     "drain",
     "freeze",
-    "cut-off",
+    "cut",
     "flap",
-    "sleep",
-    "worker",
-    "hub",
-    "partition",
-    "pair",
-    "throttled",
+    "suspend",
+    "kill_worker",
+    "lose:hub",
+    "cut:half",
+    "cut:link",
+    "slow",
 )
 
 
@@ -133,7 +119,7 @@ def of_seed(seed: int, sites: int = 8, faulty_s: float = FAULTY_S, kinds: Sequen
     drawn = Scenario(seed, memory_gib, faults, users=users, faulty_s=faulty_s, constraints=constraints)
     drawn = replace(drawn, poisons=poisons, trains=trains, tasks=tasks, visitors=visitors)
     drawn = replace(drawn, accounts=[name for name in chance.sample(names, users) if chance.random() < ACCOUNTS])
-    if sleeps_s := [fault.for_s for fault in faults if fault.kind == "sleep"]:
+    if sleeps_s := [fault.for_s for fault in faults if fault.kind == "suspend"]:
         drawn = replace(drawn, recovery_timeout_s=max(sleeps_s) / 3)
     return behind_routers(drawn, sites) if chance.random() < HOMES else drawn
 
@@ -209,18 +195,3 @@ def behind_routers(scenario: Scenario, count: int) -> Scenario:
     names = sorted(scenario.memory_gib.keys() - {scenario.hub})
     chosen = chance.sample(names, min(count, len(names)))
     return replace(scenario, routers={name: chance.choice((HOME, HOME, SYMMETRIC)) for name in chosen})
-
-
-def read(document: Mapping[str, Any], seed: int) -> Scenario:
-    """Read a toy scenario from the content of a file in the short format. Raises ConfigError."""
-    table = {**document, "seed": seed}
-    try:
-        memory_gib = {name: float(gib) for name, gib in table.pop("memory_gib").items()}
-        faults = tuple(Fault(**{**each, "sites": tuple(each.get("sites", ()))}) for each in table.pop("faults", []))
-        faulty_s = float(table.pop("faulty_s", FAULTY_S))
-    except (ValueError, TypeError, AttributeError) as error:
-        raise ConfigError(str(error)) from None
-    settings = read_settings({"users": Scenario.users, **table})
-    if absent := {name for fault in faults for name in fault.sites}.union(settings.sites) - memory_gib.keys():
-        raise ConfigError(f"{', '.join(sorted(absent))}: such a site is not in memory_gib")
-    return Scenario(**vars(settings), memory_gib=memory_gib, faults=faults, faulty_s=faulty_s)

@@ -248,7 +248,7 @@ def test_a_stranger_is_asked_for_a_key(browser, fleet):
 
 
 def test_it_replays_a_simulation_with_why_a_job_waits_and_how_it_recovers(fleet, tiny_gguf, open_tab, tmp_path):
-    crash = Fault("crash", 6, 8, ("s1",))
+    crash = Fault("kill", 6, 8, ("s1",))
     simulation = Scenario(1, {"s0": 6.0, "s1": 6.0}, (crash,), users=1, faulty_s=20.0).simulation()
     simulation.run(record=tmp_path / "run.jsonl")
     # The model fits these sites in one way only, so other plans are added. The counts of drafts get a known ratio.

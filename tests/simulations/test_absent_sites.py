@@ -50,7 +50,7 @@ def test_an_owner_that_restarts_without_its_record_lists_the_job_before_a_succes
     monkeypatch.setattr(Successor, "_claim_workers", claim_late)
     with running() as mesh:
         job = mesh.submit(name="house")
-        mesh.begin("wiped", 0.5, "a")
+        mesh.begin("wipe", 0.5, "a")
         mesh.wait(4)
         assert not mesh.jobs() and listed() == [(job.id, "recovering", "house")]
         mesh.cancel("a", mesh.served())
@@ -64,7 +64,7 @@ def test_a_refusal_by_a_second_peer_does_not_hide_the_job_that_a_lost_one_has_st
 
     async def lose_the_reply(registry, user, job):
         await wait_planned(registry, user, job)
-        mesh.begin("cut-off", away_s, "a")
+        mesh.begin("cut", away_s, "a")
 
     async def submit(client):
         await client.status()

@@ -72,13 +72,13 @@ def test_a_failing_seed_is_written_as_a_file_that_a_drill_repeats(tmp_path, monk
 
 
 def test_a_toy_seeds_file_is_a_drill_too():
-    toy = Scenario(1, {"a": 12, "b": 1}, (Fault("crash", 8, 1, ("b",)),), users=1, faulty_s=10)
+    toy = Scenario(1, {"a": 12, "b": 1}, (Fault("kill", 8, 1, ("b",)),), users=1, faulty_s=10)
     report = simulations.run_drill(simulations.build_scenario(toy.document()))
     assert report.passed and not report.violations and "kill b for 1 s" in str(report)
 
 
 def test_a_one_way_cut_blocks_one_direction_only():
-    simulation = Scenario(1, {"a": 1, "b": 1}, (Fault("one-way", 0, 5, ("b", "a")),)).simulation()
+    simulation = Scenario(1, {"a": 1, "b": 1}, (Fault("one_way", 0, 5, ("b", "a")),)).simulation()
     simulation.inject(simulation.scenario.faults[0])
     assert (simulation.network.reaches("a", "b"), simulation.network.reaches("b", "a")) == (True, False)
 

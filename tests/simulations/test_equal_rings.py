@@ -98,7 +98,7 @@ def test_each_side_of_a_partition_answers_and_afterwards_one_owner_has_both_ring
     with running("ab", GIB) as mesh:
         job = two_rings(mesh, "ab")
         before = workers(mesh)
-        mesh.begin("cut-off", 30, "b")
+        mesh.begin("cut", 30, "b")
         mesh.wait(10)
         assert sorted(each.owner for each in mesh.jobs()) == ["a", "b"]
         assert mesh.answers("a", job) and mesh.answers("b", job)
@@ -110,7 +110,7 @@ def test_the_survivor_of_a_ring_is_parked_while_the_other_ring_serves():
     with running("abcde") as mesh:
         job = two_rings(mesh, "bcde")
         before, (away, _) = workers(mesh), job.rings[1].plan.sites
-        mesh.begin("cut-off", 4 * LEASE_S, away)
+        mesh.begin("cut", 4 * LEASE_S, away)
         mesh.wait(3 * LEASE_S)
         assert job.is_ready and job.rings[1].is_stuck and mesh.answers("a", job)
         mesh.until(lambda: job.rings[1].is_ready)
@@ -138,7 +138,7 @@ def test_an_owner_that_restarts_without_a_successor_adopts_both_rings(monkeypatc
         job = two_rings(mesh, "bc")
         before = workers(mesh)
         mesh.wait(2)
-        mesh.begin("power", 2 * LEASE_S, "a")
+        mesh.begin("lose", 2 * LEASE_S, "a")
         mesh.wait(2 * LEASE_S)
         mesh.until(lambda: [ring.is_ready for each in mesh.jobs() for ring in each.rings] == [True, True])
         assert workers(mesh) == before and mesh.answers("b", job)

@@ -24,9 +24,9 @@ from tests.support.simulations.sites import running
     ("fault", "site", "away_s", "late_s", "routers"),
     [
         ("freeze", "b", 5, 3, None),
-        ("power", "b", 5, 5, None),
-        ("cut-off", "b", 20, 3, None),
-        ("cut-off", "a", 20, 3, {"a": "home"}),
+        ("lose", "b", 5, 5, None),
+        ("cut", "b", 20, 3, None),
+        ("cut", "a", 20, 3, {"a": "home"}),
         ("freeze", "a", 8, 3, None),
     ],
 )
@@ -37,7 +37,7 @@ def test_an_answer_goes_on_when_a_lost_site_returns_before_its_replacement(fault
         mesh.wait(away_s + 12)
         assert mesh.pause_s(times_s) < away_s + late_s
         assert [job.plan.sites for job in mesh.jobs()] == [("a", "b")]
-        if fault != "power":
+        if fault != "lose":
             assert mesh.jobs()[0].recovery_log.last[-1].replayed < 10, "the KV caches were kept"
 
 
@@ -47,7 +47,7 @@ def test_survivors_keep_their_workers_for_as_long_as_the_replacement_fetches(mon
         job = mesh.serve_on_a_and_b({"context": 2048, "concurrency": 1})
         times_s = mesh.stream(job)
         survivors = [each for each in mesh.simulation.floor.workers if each.site == "a"]
-        mesh.begin("power", 1000, "b")
+        mesh.begin("lose", 1000, "b")
         mesh.wait(25)
         assert list(mesh.simulation.floor.workers) == survivors
         assert not job.lacking, "HTTP requests wait, and get no 503"
@@ -75,7 +75,7 @@ def test_a_first_load_goes_on_at_a_site_that_was_silent():
             mesh.ask("a", lambda client: client.submit("toy"))
             mesh.wait(25)
         mesh.wait(2)
-        mesh.begin("cut-off", 8, "b")
+        mesh.begin("cut", 8, "b")
         mesh.wait(14)
         with mesh.hours():
             assert mesh.served().plan.sites == ("a", "b")
@@ -88,7 +88,7 @@ def test_a_long_load_outlasts_its_deadline_and_outages_at_either_end(monkeypatch
         mesh.ask("a", lambda client: client.submit("toy"))
         mesh.wait(12)
         assert mesh.jobs()[0].counter == 1
-        for fault, site in [("cut-off", "b")] * 6 + [("power", "b"), ("power", "a")]:
+        for fault, site in [("cut", "b")] * 6 + [("lose", "b"), ("lose", "a")]:
             mesh.begin(fault, 6, site)
             mesh.wait(16)
         with mesh.hours():
@@ -131,11 +131,11 @@ def test_after_a_restart_a_job_serves_at_once_instead_of_fetching_for_a_dropped_
     with heavy("abcd") as mesh:
         with mesh.without("d"), mesh.hours():
             job = mesh.submit({"stages": 3, "spare_weights": False, "rebalance": False})
-            mesh.begin("power", 1000, "c")
+            mesh.begin("lose", 1000, "c")
             mesh.wait(20)
         assert job.plan.sites == ("a", "b")
         for site in "abd":
-            mesh.begin("power", 2, site)
+            mesh.begin("lose", 2, site)
         mesh.wait(20)
         assert [(each.is_ready, each.plan.sites) for each in mesh.jobs()] == [(True, ("a", "b"))]
 

@@ -10,7 +10,7 @@ from tests.support.simulations.sites import running
 
 
 @pytest.mark.parametrize("away_s", [3, 10, 60])
-@pytest.mark.parametrize(("kind", "site"), [("freeze", "b"), ("freeze", "a"), ("cut-off", "b"), ("cut-off", "a")])
+@pytest.mark.parametrize(("kind", "site"), [("freeze", "b"), ("freeze", "a"), ("cut", "b"), ("cut", "a")])
 @pytest.mark.in_ci(rows=6)
 def test_an_answer_goes_on_with_the_same_workers_and_caches(kind, site, away_s):
     with running("ab") as mesh:
@@ -33,7 +33,7 @@ def test_a_successor_that_is_cut_off_keeps_its_workers_for_an_owner_without_any(
         job = mesh.submit({"sites": ["b", "c"]})
         mesh.wait(5)
         before, arrived = workers(mesh), long_answer(mesh, job, "a")
-        mesh.begin("cut-off", 15, site)
+        mesh.begin("cut", 15, site)
         mesh.wait(14)
         assert any(each.owner == site and each.counter == job.counter for each in mesh.jobs())
         mesh.until(lambda: len(arrived) >= TOKENS)
@@ -54,7 +54,7 @@ def test_workers_stay_while_gossip_is_slow_to_give_up_an_owner_that_was_away_bef
 def test_parked_workers_end_after_some_minutes():
     with running("ab") as mesh:
         mesh.submit()
-        mesh.begin("cut-off", PARKED_S + 40, "b")
+        mesh.begin("cut", PARKED_S + 40, "b")
         mesh.wait(PARKED_S - 10)
         assert len(workers(mesh)) == 2
         mesh.wait(45)
@@ -108,7 +108,7 @@ def test_a_site_that_returns_frees_the_workers_of_a_job_that_needs_them_no_more(
     with running("abc") as mesh:
         job = mesh.submit({"rebalance": False})
         lost = next(site for site in job.plan.sites if site != "a")
-        mesh.begin("cut-off", 40, lost)
+        mesh.begin("cut", 40, lost)
         mesh.wait(35)
         assert workers(mesh, lost) and lost not in job.plan.sites
         if ends:
@@ -123,9 +123,9 @@ def test_a_job_that_has_gone_on_without_a_site_gets_its_worker_back_after_the_ne
         (first,) = set(job.plan.sites) - {"a"}
         (second,) = {"b", "c"} - {first}
         before = workers(mesh, first)
-        mesh.begin("cut-off", 30, first)
+        mesh.begin("cut", 30, first)
         mesh.wait(60)
-        mesh.begin("power", 1000, second)
+        mesh.begin("lose", 1000, second)
         mesh.wait(5)
         assert first in mesh.served().plan.sites and mesh.answers("a", job) and workers(mesh, first) == before
 
@@ -133,13 +133,13 @@ def test_a_job_that_has_gone_on_without_a_site_gets_its_worker_back_after_the_ne
 def test_the_workers_that_a_successor_has_loaded_outlast_the_next_outage():
     with running("abc") as mesh:
         mesh.submit({"sites": ["b", "c"]})
-        mesh.begin("power", 1000, "a")
+        mesh.begin("lose", 1000, "a")
         mesh.wait(10)
         (other,) = {"b", "c"} - {mesh.served().owner}
-        mesh.begin("crash", 1, other)
+        mesh.begin("kill", 1, other)
         mesh.served()
         before = workers(mesh)
-        mesh.begin("cut-off", 30, other)
+        mesh.begin("cut", 30, other)
         mesh.wait(30)
         assert mesh.answers(other, mesh.served()) and workers(mesh) == before
 
@@ -150,6 +150,6 @@ def test_a_ring_that_breaks_on_a_drained_site_keeps_its_other_workers():
         survivors = workers(mesh, "a")
         mesh.begin("drain", 30, "b")
         mesh.wait(3)
-        mesh.begin("worker", 1, "b")
+        mesh.begin("kill_worker", 1, "b")
         mesh.wait(30)
         assert mesh.answers("b", mesh.served()) and workers(mesh, "a") == survivors

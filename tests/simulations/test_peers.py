@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from mesh.errors import ConfigError
-from mesh.scenarios import build_scenario
 from simulations.rehearsal.observations import Observations, Violation
 from simulations.rehearsal.virtual import RunOutcome
 from simulations.seeds.faults import Fault
-from simulations.seeds.run import ScenarioSource, shrink
+from simulations.seeds.run import shrink
 from simulations.seeds.toy import Scenario
 from tests.support.simulations.planted import run
-from topology.scenario import FaultAction, TimedFault
 
 
 def test_every_run_of_a_seed_is_the_same():
@@ -20,19 +17,6 @@ def test_every_run_of_a_seed_is_the_same():
     assert one.trace == again.trace != other.trace
     assert one.figures == again.figures
     assert one.figures["tokens"] > 0
-
-
-def test_a_toys_file_is_translated_into_a_scenario_and_says_what_is_wrong_with_it(tmp_path):
-    path = tmp_path / "scenario.toml"
-    path.write_text(
-        '[memory_gib]\nhere = 8\nthere = 8\n[[faults]]\nkind = "crash"\nat_s = 3\nfor_s = 2\nsites = ["there"]'
-    )
-    scenario = build_scenario(ScenarioSource(path).document(7))
-    assert scenario.faults == (TimedFault(FaultAction.KILL, "there", ("there",), 3, 2),)
-    assert scenario.simulator == {"seed": 7, "users": 2}
-    path.write_text(path.read_text().replace('sites = ["there"]', 'sites = ["nowhere"]'))
-    with pytest.raises(ConfigError, match=r"scenario.toml: nowhere: such a site is not in memory_gib"):
-        ScenarioSource(path).document(7)
 
 
 def test_shrinking_leaves_the_fewest_faults_that_fail_the_same_check():
@@ -46,7 +30,7 @@ def test_shrinking_leaves_the_fewest_faults_that_fail_the_same_check():
 
 
 def test_a_job_that_waits_for_room_goes_on_at_a_site_that_joins():
-    faults = Fault("power", 10, 20, ("s1",)), Fault("join", 14, 0, ("new",))
+    faults = Fault("lose", 10, 20, ("s1",)), Fault("join", 14, 0, ("new",))
     simulation = Scenario(5, dict.fromkeys(("s0", "s1", "new"), 6.0), faults, users=1, faulty_s=30.0).simulation()
     assert not simulation.run().wrongs
     ended_s = [answer.ended_s for answer in simulation.answers() if answer.error is None]
@@ -56,8 +40,8 @@ def test_a_job_that_waits_for_room_goes_on_at_a_site_that_joins():
 @pytest.mark.parametrize(
     "fault",
     [
-        Fault("crash", 20, 0.5, ("s0",)),  # an owner, which has forgotten its job when it is back
-        Fault("partition", 20, 12, ("s0", "s2")),  # two owners, each with a successor on the other side
+        Fault("kill", 20, 0.5, ("s0",)),  # an owner, which has forgotten its job when it is back
+        Fault("cut:half", 20, 12, ("s0", "s2")),  # two owners, each with a successor on the other side
     ],
     ids=str,
 )
@@ -72,7 +56,7 @@ def test_owners_may_be_lost_and_requests_are_not(fault):
 @pytest.mark.parametrize(("gib", "users"), [(6.0, 1), (10.0, 2)], ids=["needed by the job", "with room"])
 @pytest.mark.in_ci("needed")
 def test_sites_that_restart_one_after_the_other_lose_no_long_answer(gib, users):
-    leaves = Fault("leave", 30, 1, ("s1",)), Fault("leave", 62, 1, ("s0",))
+    leaves = Fault("stop", 30, 1, ("s1",)), Fault("stop", 62, 1, ("s0",))
     scenario = Scenario(users, {"s0": gib, "s1": gib}, leaves, users=users, faulty_s=104.0, tokens=500)
     simulation = scenario.simulation()
     assert not simulation.run().wrongs
@@ -80,7 +64,7 @@ def test_sites_that_restart_one_after_the_other_lose_no_long_answer(gib, users):
 
 
 def test_a_recurrent_model_with_a_mirror_drafts_through_losses():
-    faults = Fault("worker", 12, 1, ("s1",)), Fault("crash", 18, 3, ("s2",))
+    faults = Fault("kill_worker", 12, 1, ("s1",)), Fault("kill", 18, 3, ("s2",))
     mirrored = {"standbys": 1, "mirror": True}
     memory_gib = dict.fromkeys(("s0", "s1", "s2", "s3"), 6.0)
     scenario = Scenario(1, memory_gib, faults, users=1, faulty_s=24.0, tokens=400, constraints=mirrored, recurrent=True)
@@ -90,7 +74,7 @@ def test_a_recurrent_model_with_a_mirror_drafts_through_losses():
 
 
 def test_draft_trees_keep_the_text_through_losses():
-    faults = Fault("worker", 12, 1, ("s1",)), Fault("crash", 18, 3, ("s2",))
+    faults = Fault("kill_worker", 12, 1, ("s1",)), Fault("kill", 18, 3, ("s2",))
     mirrored = {"standbys": 1, "mirror": True}
     memory_gib = dict.fromkeys(("s0", "s1", "s2", "s3"), 6.0)
     scenario = Scenario(
@@ -103,7 +87,7 @@ def test_draft_trees_keep_the_text_through_losses():
 
 def test_sites_train_on_when_one_and_the_owner_are_lost():
     memory_gib = dict.fromkeys(("s0", "s1", "s2", "s3"), 6.0)
-    faults = Fault("worker", 7, 1, ("s1",)), Fault("crash", 8, 3, ("s3",))
+    faults = Fault("kill_worker", 7, 1, ("s1",)), Fault("kill", 8, 3, ("s3",))
     outcome = Scenario(5, memory_gib, faults, users=0, faulty_s=25.0, trains=True).simulation().run()
     assert not outcome.wrongs
     assert outcome.figures["rounds"] >= 12  # two trainings, one of them at two owners
@@ -111,13 +95,13 @@ def test_sites_train_on_when_one_and_the_owner_are_lost():
 
 def test_tasks_end_once_with_the_right_result_while_sites_are_lost():
     memory_gib = dict.fromkeys(("s0", "s1", "s2", "s3"), 6.0)
-    faults = Fault("crash", 8, 3, ("s1",)), Fault("cut-off", 14, 8, ("s0",))
+    faults = Fault("kill", 8, 3, ("s1",)), Fault("cut", 14, 8, ("s0",))
     outcome = Scenario(5, memory_gib, faults, users=0, faulty_s=25.0, tasks=True).simulation().run()
     assert not outcome.wrongs
     assert outcome.figures["tasks"] > 20
 
 
-@pytest.mark.parametrize(("kind", "for_s"), [("power", 8), ("power", 1), ("leave", 8)])
+@pytest.mark.parametrize(("kind", "for_s"), [("lose", 8), ("lose", 1), ("stop", 8)])
 @pytest.mark.in_ci(rows=1)
 def test_whoever_asks_while_a_job_has_no_owner_waits_for_the_next_one(kind, for_s):
     memory_gib = dict.fromkeys(("s0", "s1", "s2", "s3"), 6.0)
@@ -142,7 +126,7 @@ def test_a_client_whose_peer_vanishes_without_a_word_is_served_by_another_one_wi
 
 @pytest.mark.parametrize("other", ["s1", "s2"])
 def test_a_successor_does_not_wait_for_an_earlier_one_that_has_restarted_with_the_owner(other):
-    both = Fault("crash", 10, 0, ("s0", other))
+    both = Fault("kill", 10, 0, ("s0", other))
     simulation = Scenario(1, dict.fromkeys(("s0", "s1", "s2"), 6.0), (both,), users=1, faulty_s=14.0).simulation()
     left, has = simulation.sites["s2" if other == "s1" else "s1"], []
     simulation.clock.at(13.5, lambda: has.extend(left.registry))
@@ -151,7 +135,7 @@ def test_a_successor_does_not_wait_for_an_earlier_one_that_has_restarted_with_th
 
 
 def test_users_leave_only_when_a_peer_that_was_still_leaving_is_back():
-    late = Fault("leave", 9.9, 0.1, ("s0",))
+    late = Fault("stop", 9.9, 0.1, ("s0",))
     simulation = Scenario(1, dict.fromkeys(("s0", "s1", "s2"), 6.0), (late,), users=1, faulty_s=10.0).simulation()
     assert not simulation.run().wrongs
     assert simulation.sites["s0"].starts == 2 and simulation.clock.now_s < late.ends_s

@@ -8,7 +8,7 @@ from simulations.seeds.toy import Scenario
 
 def test_a_recording_changes_nothing_of_the_run_and_outlives_the_site_that_it_follows(tmp_path):
     memory_gib = dict.fromkeys(("s0", "s1", "s2"), 6.0)
-    scenario = Scenario(3, memory_gib, (Fault("crash", 8, 6, ("s0",)),), users=1, faulty_s=15.0)
+    scenario = Scenario(3, memory_gib, (Fault("kill", 8, 6, ("s0",)),), users=1, faulty_s=15.0)
     simulation, path = scenario.simulation(), tmp_path / "run.jsonl"
     outcome = simulation.run(record=path)
     assert outcome == scenario.simulation().run()

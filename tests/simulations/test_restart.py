@@ -310,23 +310,23 @@ def test_a_served_model_outlasts_its_requests_and_returns_with_the_site_that_it_
 def test_a_site_that_was_cut_off_yields_to_the_owner_within_seconds(names, gib, constraints, cut_off):
     with running(names, gib) as mesh:
         job = mesh.submit(constraints)
-        mesh.begin("cut-off", 20, cut_off)
+        mesh.begin("cut", 20, cut_off)
         mesh.wait(20)
         assert {each.owner for each in mesh.jobs()} == {"a", cut_off}
         mesh.until(lambda: len(mesh.jobs()) == 1, 12)
         assert mesh.served() is job and mesh.answers(cut_off, job)
 
 
-@pytest.mark.parametrize(("names", "kind"), [("abc", "cut-off"), ("ab", "sleep")])
+@pytest.mark.parametrize(("names", "kind"), [("abc", "cut"), ("ab", "suspend")])
 def test_an_owner_that_was_away_yields_to_the_one_that_served_meanwhile(names, kind):
     with running(names, 12) as mesh:
         job = mesh.submit()
         mesh.begin(kind, 20, "a")
         mesh.wait(19)
         (heir,) = (each for each in mesh.jobs() if each.owner != "a")
-        if kind == "cut-off":
+        if kind == "cut":
             while job.counter <= heir.counter:
-                mesh.begin("worker", 0, "a")
+                mesh.begin("kill_worker", 0, "a")
                 mesh.begin(kind, 8, "a")
                 mesh.wait(6)
         assert job.is_ready and heir.is_ready
@@ -340,7 +340,7 @@ def test_an_owner_keeps_its_job_if_one_site_is_off_for_the_night_and_the_other_i
         mesh.wait(6)
         mesh.stop("c")
         mesh.wait(70)
-        mesh.begin("cut-off", 20, "b")
+        mesh.begin("cut", 20, "b")
         mesh.wait(19)
         assert len(mesh.jobs()) == 2
         mesh.until(lambda: len(mesh.jobs()) == 1, 20)
@@ -363,12 +363,12 @@ def test_a_served_model_whose_files_fail_in_a_recovery_waits_and_returns_with_th
         job = mesh.submit()
         with monkeypatch.context() as broken:
             broken.setattr(*step, fail)
-            mesh.begin("crash", 20, "b")
+            mesh.begin("kill", 20, "b")
             mesh.until(lambda: "the disk is not mounted" in job.lacking, 60)
         assert mesh.served() is job and mesh.answers("b", job)
 
 
-@pytest.mark.parametrize(("kind", "site"), [("year", "a"), ("year", "b"), ("date", "a"), ("address", "b")])
+@pytest.mark.parametrize(("kind", "site"), [("year", "a"), ("year", "b"), ("wrong_date", "a"), ("renumber", "b")])
 def test_a_model_answers_every_account_after_a_jump_of_the_clock_or_a_move(kind, site):
     fault = Fault(kind, 10, 4, (site,))
     assert (

@@ -8,7 +8,7 @@ from simulations.seeds.toy import Scenario
 
 
 def test_a_job_on_two_relayed_sites_outlives_each_of_two_relays():
-    faults = (Fault("crash", 10, 4, ("hub1",)), Fault("crash", 22, 4, ("hub2",)))
+    faults = (Fault("kill", 10, 4, ("hub1",)), Fault("kill", 22, 4, ("hub2",)))
     memory_gib = {"a": 8.0, "b": 8.0, "hub1": 0.1, "hub2": 0.1}
     simulation = Scenario(
         1, memory_gib, faults, users=1, faulty_s=30.0, routers={"a": "home", "b": "symmetric"}

@@ -19,7 +19,7 @@ def figures_of(memory_gib, fault, **constraints):
 
 
 def test_a_mirror_takes_over_in_the_middle_of_an_answer_with_draft_tokens():
-    figures = figures_of((6, 6, 6), Fault("crash", 10, 1, ("s1",)), standbys=1, mirror=True)
+    figures = figures_of((6, 6, 6), Fault("kill", 10, 1, ("s1",)), standbys=1, mirror=True)
     assert figures["mirrors"] and figures["resumptions"] and figures["accepted_drafts"]
 
 

@@ -18,7 +18,7 @@ def test_with_spare_copies_a_loss_costs_no_byte_also_of_the_site_with_the_file(l
         times_s, sent = mesh.stream(job, site="c"), mesh.weights.sent_bytes.copy()
         mesh.wait(4)
         assert mesh.weights.sent_bytes == sent, "a steady mesh stops copying"
-        mesh.begin("power", 1000, lost)
+        mesh.begin("lose", 1000, lost)
         mesh.wait(15)
         assert mesh.pause_s(times_s) < 10
         assert mesh.jobs()[0].plan.context == 4096
@@ -31,7 +31,7 @@ def test_whatif_predicts_the_pause_of_a_transfer():
         times_s = mesh.stream(job)
         snapshot = mesh.ask("c", lambda client: client.topology())
         (fate,) = aftermath(snapshot, [PlacedJob(job.id, job.plan, "a")], ["b"]).fates
-        mesh.begin("power", 1000, "b")
+        mesh.begin("lose", 1000, "b")
         mesh.wait(1.5 * fate.stall_s)
         assert mesh.pause_s(times_s) == pytest.approx(fate.stall_s, rel=0.25)
 

@@ -31,7 +31,7 @@ def test_a_goal_of_spare_copies_is_met_once_they_have_arrived_and_outlasts_the_o
         mesh.copy_spares()
         assert is_met(mesh) and job.survival.line.startswith("survives the loss of any one site, in about")
         times_s = mesh.stream(job, site="c")
-        mesh.begin("power", 1000, "a")
+        mesh.begin("lose", 1000, "a")
         mesh.wait(16)
         assert mesh.pause_s(times_s) < 18
         assert mesh.jobs()[0].wanted.max_pause_s == 18 and not is_met(mesh)
@@ -57,7 +57,7 @@ def test_a_goal_is_unmet_during_a_loss_and_restored_when_the_site_is_back(more):
         job = mesh.submit(GOAL | more)
         mesh.until(lambda: is_met(mesh))
         times_s = mesh.stream(job, tokens=400, site="b")
-        mesh.begin("power", 12, "a")
+        mesh.begin("lose", 12, "a")
         mesh.wait(10)
         (job,) = mesh.jobs()
         assert mesh.pause_s(times_s) < job.wanted.max_pause_s and job.survival.line.startswith(
@@ -132,7 +132,7 @@ def test_two_jobs_do_not_both_promise_to_fall_back_on_one_device():
         mesh.wait(10)
         promised = [job.id for job in mesh.jobs() if job.survival.pause_s is not None]
         assert len(promised) == 1
-        mesh.begin("power", 1000, "a")
+        mesh.begin("lose", 1000, "a")
         mesh.wait(20)
         assert [job.id for job in mesh.jobs() if job.is_ready] == promised
 

@@ -24,7 +24,7 @@ def test_a_request_that_crashes_a_worker_before_the_ring_is_ready_is_ended(seed)
     )
 
 
-@pytest.mark.parametrize("fault", [Fault("crash", 8, 8, ("a", "b")), Fault("date", 2, 10, ("a",), 0.0)], ids=str)
+@pytest.mark.parametrize("fault", [Fault("kill", 8, 8, ("a", "b")), Fault("wrong_date", 2, 10, ("a",), 0.0)], ids=str)
 def test_tasks_run_again_after_all_peers_were_lost_or_a_clock_was_wrong(fault):
     assert not Scenario(1, {"a": 6, "b": 6}, (fault,), users=0, faulty_s=16, tasks=True).simulation().run().wrongs
 

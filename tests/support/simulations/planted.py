@@ -177,7 +177,7 @@ def a_recovery_raises_no_epoch(patch):
     "one_worker_a_shard",
     "tokens_are_exact",
     seed=2,
-    surely=pinned(6, Fault("cut-off", 10, 12, ("s0",), 0)),
+    surely=pinned(6, Fault("cut", 10, 12, ("s0",), 0)),
 )
 def peers_and_workers_obey_old_epochs(patch):
     @patch(HostedJobs, "admit")
@@ -195,7 +195,10 @@ def peers_and_workers_obey_old_epochs(patch):
 
 
 # A site has to stand still for the moment in which its neighbour's worker ends. Seeds seldom draw that.
-@bug("failures_are_of_their_epoch", **pinned(4, Fault("freeze", 12, 0.5, ("s2",), 0), Fault("worker", 12, 0, ("s1",))))
+@bug(
+    "failures_are_of_their_epoch",
+    **pinned(4, Fault("freeze", 12, 0.5, ("s2",), 0), Fault("kill_worker", 12, 0, ("s1",))),
+)
 def a_stale_failure_is_believed(patch):
     @patch(LiveEpoch, "_on_event")
     def on_event(original, self, site, event):
@@ -225,14 +228,14 @@ def ended_jobs_keep_their_memory(patch):
         job.reserved_bytes.update(reserved)
 
 
-@bug("owners_are_lost_before_they_are_succeeded", seed=9, kinds=("pair", "one-way"))
+@bug("owners_are_lost_before_they_are_succeeded", seed=9, kinds=("cut:link", "one_way"))
 def a_successor_takes_over_whoever_hears_the_owner(patch):
     @patch(MeshView, "hears")
     async def hears(original, self, site):
         return False
 
 
-@bug("one_owner_a_job", kinds=("partition", "cut-off"), surely=pinned(12, Fault("cut-off", 10, 10, ("s0",))))
+@bug("one_owner_a_job", kinds=("cut:half", "cut"), surely=pinned(12, Fault("cut", 10, 10, ("s0",))))
 def an_owner_keeps_a_job_that_was_taken_over(patch):
     @patch(Registry, "give_up")
     def give_up(original, self, job, owner):
@@ -274,7 +277,7 @@ def a_restart_goes_on_under_the_former_key(patch):
         self._boot = bytes(8)
 
 
-@bug("rounds_count_once", seed=15, kinds=("worker", "crash", "power"), trains=True)
+@bug("rounds_count_once", seed=15, kinds=("kill_worker", "kill", "lose"), trains=True)
 def a_site_that_was_lost_learns_its_data_again(patch):
     @patch(ModelCopy, "adopt")
     def adopt(original, self, state):
@@ -303,21 +306,21 @@ def a_result_is_told_for_another_task(patch):
         return original(self, process, *arguments)
 
 
-@bug("wanted_models_answer_everyone", **pinned(6, Fault("worker", 9, 0, ("s1",))))
+@bug("wanted_models_answer_everyone", **pinned(6, Fault("kill_worker", 9, 0, ("s1",))))
 def a_peer_knows_no_job_of_another(patch):
     @patch(AnyJob, "site_of")
     def site_of(original, self, job):
         return None
 
 
-@bug("private_jobs_stay_private", **pinned(6, Fault("worker", 9, 0, ("s1",))))
+@bug("private_jobs_stay_private", **pinned(6, Fault("kill_worker", 9, 0, ("s1",))))
 def every_job_is_open_to_members(patch):
     @patch(Rights, "is_for_members")
     def is_for_members(original, self, *, is_open):
         return True
 
 
-@bug("requests_have_the_right", **pinned(6, Fault("power", 12, 15, ("s0",))))
+@bug("requests_have_the_right", **pinned(6, Fault("lose", 12, 15, ("s0",))))
 def a_successor_takes_the_job_for_its_own_account(patch):
     @patch(Registry, "resume")
     def resume(original, self, *arguments):
@@ -326,7 +329,7 @@ def a_successor_takes_the_job_for_its_own_account(patch):
         return job
 
 
-@bug("evictions_follow_rank", **pinned(6, Fault("worker", 20, 0, ("s1",))) | {"users": 3})
+@bug("evictions_follow_rank", **pinned(6, Fault("kill_worker", 20, 0, ("s1",))) | {"users": 3})
 def a_submitted_job_yields_like_a_model_that_nobody_holds(patch):
     @patch(peer, "_entry")
     def entry(original, *arguments):
@@ -337,7 +340,10 @@ def a_submitted_job_yields_like_a_model_that_nobody_holds(patch):
         return original(claim._replace(priority=asking["priority"] - 1, owner=asking["owner"]), **asking)
 
 
-@bug("jobs_stay_where_they_may", **pinned(6, Fault("worker", 9, 0, ("s1",))) | {"constraints": {"exclude_sites": "s2"}})
+@bug(
+    "jobs_stay_where_they_may",
+    **pinned(6, Fault("kill_worker", 9, 0, ("s1",))) | {"constraints": {"exclude_sites": "s2"}},
+)
 def successors_ignore_the_constraints(patch):
     @patch(order, "placement")
     def placement(original, snapshot, asked):

@@ -9,7 +9,7 @@ from simulations.seeds.toy import of_seed
 
 FAULTY_S = 20.0
 #: The kinds that pinned seeds draw from. With another one, each would draw other faults.
-PINNED = [kind for kind in KINDS if kind not in {JOIN, "sleep", "address", "hub", "year", "date"}]
+PINNED = [kind for kind in KINDS if kind not in {JOIN, "suspend", "renumber", "lose:hub", "year", "wrong_date"}]
 
 
 def numbered(count: int, in_suite: int) -> list:
