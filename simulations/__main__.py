@@ -15,6 +15,8 @@ import math
 import os
 import sys
 import time
+from collections import Counter
+from collections.abc import Mapping
 from contextlib import nullcontext
 from pathlib import Path
 
@@ -42,7 +44,7 @@ def main() -> int:
     which.add_argument("--seeds", type=_seeds, metavar="FIRST:END", help="run these seeds, without the last")
     which.add_argument("--seed", type=int, help="run one seed")
     which.add_argument("--shrink", type=int, metavar="SEED", help="find the smallest set of faults that still fails")
-    parser.add_argument("--scenario", type=Path, metavar="FILE", help="a scenario file, or a toy's")
+    parser.add_argument("--scenario", type=Path, metavar="FILE", help="a scenario file")
     parser.add_argument("--sites", type=int, default=8, help="how many sites (default 8)")
     parser.add_argument("--seconds", type=float, default=FAULTY_S, help="how long faults come and go (default 540)")
     parser.add_argument("--faults", nargs="+", choices=KINDS, default=(), metavar="KIND", help="only such faults")
@@ -105,13 +107,19 @@ def _check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None
 
 
 def _run_many(source: ScenarioSource, seeds: range, processes: int | None, *, as_json: bool) -> int:
-    began_s, failed = time.monotonic(), 0
+    began_s, failed, checks, figures = time.monotonic(), 0, Counter[str](), Counter[str]()
     for result in run_all(source, seeds, processes):
         failed += bool(result.outcome.wrongs)
+        checks.update(wrong.check for wrong in result.outcome.wrongs)
+        figures.update(result.outcome.figures)
         _tell(result, as_json=as_json)
     if not as_json:
         an_hour = 3600 * len(seeds) / (time.monotonic() - began_s)
         print(f"{len(seeds)} seeds, {failed} of them with something wrong; {an_hour:.0f} seeds an hour")
+        for check, count in checks.most_common():
+            print(f"{count:6}  {check}")
+        if "waited_s" in figures:
+            print(_excused(figures))
     return 1 if failed else 0
 
 
@@ -126,13 +134,21 @@ def _tell(result: SeedResult, *, as_json: bool) -> None:
         line = {"seed": result.seed, "trace": outcome.trace, "wrongs": wrongs, **outcome.figures}
         print(json.dumps(line | ({"file": str(path)} if wrongs else {})), flush=True)
         return
-    figures = ", ".join(f"{value} {name}" for name, value in outcome.figures.items())
+    figures = ", ".join(f"{value} {name}" for name, value in outcome.figures.items() if not name.endswith("_s"))
     print(f"{result.seed:6}  {outcome.trace[:12]}  {figures}; {result.took_s:.1f} s")
+    if "waited_s" in outcome.figures:
+        print(f"        {_excused(outcome.figures)}")
     for wrong in outcome.wrongs:
         print(f"    !!  {wrong.check} at {wrong.at_s:.1f} s: {wrong.what}")
     if outcome.wrongs:
         print(f"        to repeat it: mesh drill run {path}")
     sys.stdout.flush()
+
+
+def _excused(figures: Mapping[str, int]) -> str:
+    """The line on how much of the clients' waiting the oracle has excused."""
+    share = f"{figures['excused_s'] / max(1, figures['waited_s']):.1%} of {figures['waited_s']} s of waiting"
+    return f"the oracle excused {share}; for another {figures['no_way_s']} s it knew no way back"
 
 
 def _seeds(text: str) -> range:

@@ -42,7 +42,6 @@ from simulations.clock import VirtualClock
 from simulations.peers.accounts import SiteAccount
 from simulations.peers.client_log import ClientLog
 from simulations.peers.injector import VirtualInjector
-from simulations.peers.oracle.true_state import assignments, bytes_by_device
 from simulations.peers.peer import PeerWorld, SimulatedSite
 from simulations.peers.power import PowerSwitches
 from simulations.peers.settings import SimulatorSettings
@@ -51,6 +50,7 @@ from simulations.peers.tasks import Tasks
 from simulations.peers.user import MODEL_NAME, RequestOutcome, SimulatedUser
 from simulations.peers.virtual.network import PeerNetwork
 from simulations.peers.workers.floor import WorkerRegistry
+from simulations.peers.workers.held import assignments, bytes_by_device
 from simulations.peers.workers.process import SimulatedWorker
 from simulations.peers.workers.serving import ServingLoop
 from topology.scenario import FaultAction, MeshScenario

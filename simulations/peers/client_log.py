@@ -27,6 +27,8 @@ class ClientLog:
     site: str
     job: str
     open: list[OpenRequest] = field(default_factory=list)
+    #: Since when it has always had an open request. One that times out does not end its wait while others are open.
+    asks_since_s: float = -math.inf
     #: When its last token arrived, and how many have so far.
     token_at_s: float = -math.inf
     tokens: int = 0
@@ -36,6 +38,12 @@ class ClientLog:
     has_wrong_answer: bool = False
     #: The exception that has ended the client, if any.
     fault: BaseException | None = None
+
+    def note_request(self, request: OpenRequest) -> None:
+        """Record that a request has begun."""
+        if not self.open:
+            self.asks_since_s = request.began_s
+        self.open.append(request)
 
     def note_tokens(self, request: OpenRequest, count: int, now_s: float) -> None:
         """Record that so many tokens of a request have arrived."""
@@ -47,4 +55,4 @@ class ClientLog:
     @property
     def waits_since_s(self) -> float:
         """Since when the client has had an open request and no token; infinite if it has no open request."""
-        return max(self.token_at_s, self.open[0].began_s) if self.open else math.inf
+        return max(self.token_at_s, self.asks_since_s) if self.open else math.inf

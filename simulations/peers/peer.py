@@ -103,6 +103,8 @@ class SimulatedSite:
         self.registry: Registry | None = None
         self.any_job: AnyJob | None = None
         self.starts = 0
+        #: Whether its operator has drained it.
+        self.is_drained = False
         #: Further keys of its peer's configuration.
         self.settings: dict[str, Any] = {}
         #: How many trio tasks its peer has before the first request.
@@ -184,6 +186,7 @@ class SimulatedSite:
 
     def drain(self, drained: bool) -> None:
         """Drain or undrain the site, as `mesh drain` and `mesh undrain` do. A peer that is leaving stays drained."""
+        self.is_drained = drained
         if self.process is not None and self.peer is not None and not self._leave.is_set():
             self.process.call(self.peer.drain, drained)
 

@@ -27,8 +27,9 @@ from mesh.wire.v1.identity_pb2_grpc import IdentityStub
 from simulations.peers.checks import ALWAYS, AT_THE_END, HEALED, WITH_SLEEPERS, Check, CheckedRun
 from simulations.peers.identities import OPERATOR
 from simulations.peers.injector import VirtualInjector
-from simulations.peers.oracle.history import CALM_S, RunHistory
-from simulations.peers.oracle.watch import findings
+from simulations.peers.oracle.excuses import CALM_S
+from simulations.peers.oracle.history import RunHistory
+from simulations.peers.oracle.watch import Oracle
 from simulations.peers.peer import SimulatedSite
 from simulations.peers.power import PowerSwitches
 from simulations.peers.records.recording import recording
@@ -128,7 +129,7 @@ class Simulation(SimulatedMesh, CheckedRun):
         self.users, self.accounts, self.clients = [], [], []
         self.healed_s = math.inf
         self.injector = VirtualInjector(self, self.users)
-        self._history = RunHistory(self, scenario, self.injector, self.clients)
+        self.oracle = Oracle(RunHistory(self, scenario, self.injector, self.clients, self.users))
         self._observer = VirtualObserver(self)
         if not scenario.jobs:
             self.world.observers = ()
@@ -223,7 +224,7 @@ class Simulation(SimulatedMesh, CheckedRun):
         self.planner.first_typical = job.typical
         constraints = {key: value for key, value in job.constraints.items() if key not in _OF_FILES or value == "off"}
         submitted = await client.submit(job.model.name, job.strategy, constraints, share=False)
-        self._history.names[submitted.id] = job.name
+        self.oracle.run.names[submitted.id] = job.name
         await submitted.wait(LOADING_S)
         self.planner.first_plan = self.planner.first_typical = None
         self._job_ids[job.name] = submitted.id
@@ -369,7 +370,7 @@ class Simulation(SimulatedMesh, CheckedRun):
         if self.scenario.jobs:
             self._observer.look()
         self._check(ALWAYS)
-        for finding in findings(self._history):
+        for finding in self.oracle.findings():
             self._report(finding.check, finding.what)
         self._progress(self._how_far())
 
@@ -402,6 +403,7 @@ class Simulation(SimulatedMesh, CheckedRun):
             "rounds": len(self.floor.rounds.models),
             "tasks": self.tasks.results,
             **({"wakes": self.switches.wakes.total()} if self.settings.sleepers else {}),
+            **({name: round(total_s) for name, total_s in vars(self.oracle.waits.totals).items()} if weights else {}),
             **({"sent_gb": round(weights.sent_bytes.total() / 1e9)} if weights else {}),
             **{name: count for name, count in sorted(self.floor.counts.items()) if count},
         }

@@ -83,7 +83,7 @@ class VirtualLoad:
         tokens: list[int] = []
         log, clock = self.log, self._mesh.clock
         waiting = OpenRequest(clock.now_s, len(prompt), load.answer_tokens)
-        log.open.append(waiting)
+        log.note_request(waiting)
         try:
             async with job.stream(prompt, max_tokens=load.answer_tokens, ignore_eos=True) as stream:
                 async for chunk in stream:

@@ -196,10 +196,11 @@ class PeerNetwork:
         if found is None:
             if self.needs_relay(source, target):
                 return self._relayed(source, target)
-            found = self._paths[source, target] = self._path(source, target)
+            found = self._paths[source, target] = self.direct_path(source, target)
         return found
 
-    def _path(self, source: str, target: str) -> VirtualPath:
+    def direct_path(self, source: str, target: str) -> VirtualPath:
+        """The link from one site to another with its faults, whatever their routers and relays do."""
         source, target = pair = self.homes.get(source, source), self.homes.get(target, target)
         if source == target:
             return VirtualPath(INSIDE_S)
@@ -254,7 +255,7 @@ class PeerNetwork:
         return self._paths[route]
 
     def _path_over(self, source: str, relay: str, target: str) -> VirtualPath:
-        own = self._path(source, target)
+        own = self.direct_path(source, target)
         if not relay:
             return replace(own, blocked=True)
         first, second = self._own_path(source, relay), self._own_path(relay, target)

@@ -167,6 +167,15 @@ class WeightsWorld:
                 return link
         return min(link, up_mbps / uploads * BYTES_PER_MBIT, down_mbps / downloads * BYTES_PER_MBIT)
 
+    def hub_bandwidth(self, site: str) -> float:
+        """The bytes/s from Hugging Face to a site."""
+        return self.bandwidth(HUB, site)
+
+    @property
+    def flows(self) -> list[Flow]:
+        """The flows that carry bytes now."""
+        return [flow for flow, at_s in self._flowed_at.items() if at_s > self.network.clock.now_s - 2 * TICK_S]
+
     def skip(self, seconds: float) -> None:
         """Have each running flow carry the bytes of so many further seconds in its next tick."""
         self._skipped_s = dict.fromkeys(self._flowed_at, seconds)

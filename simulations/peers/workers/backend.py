@@ -172,6 +172,8 @@ class HashBackend:
         if poison not in (BREAKS, CRASHES, FAILS):
             return False
         self._worker.world.breaks[hashes[part.prompt_len - 1]] += 1
+        if poison != FAILS:
+            self._worker.world.poisoned_s[self._worker.job] = self._worker.now_s()
         if poison == BREAKS:
             raise DeviceLost("a step failed")
         if poison == CRASHES:

@@ -66,8 +66,8 @@ class WorkerWorld:
     #: By `site/device`, the factor by which a device is slower than calibrated; and the devices that have failed.
     slowdowns: dict[str, float] = field(default_factory=dict)
     broken: set[str] = field(default_factory=set)
-    #: Each job with a failed device that its worker has tried. An idle device fails unnoticed.
-    tried_broken: set[tuple[str, str]] = field(default_factory=set)
+    #: When a job's worker first tried a failed device, by both names. An idle device fails unnoticed.
+    tried_broken_s: dict[tuple[str, str], float] = field(default_factory=dict)
     #: The models that jobs may name.
     models: Sequence[ModelSpec] = (MODEL,)
     #: The rate at which a site's disk feeds all its workers together.
@@ -90,6 +90,8 @@ class WorkerWorld:
     bugs: list[str] = field(default_factory=list)
     #: How often each poisoned prompt failed a step, by a hash of the prompt.
     breaks: Counter[int] = field(default_factory=Counter)
+    #: When such a prompt last broke a worker of each job.
+    poisoned_s: dict[str, float] = field(default_factory=dict)
     #: Who has reported a broken ring: the job's id, the worker, and the counter of its epoch.
     accusers: set[tuple[str, str, int]] = field(default_factory=set)
     #: How often workers took each of the rarer paths, such as "prefix_hits".
@@ -140,7 +142,7 @@ class SimulatedWorker:
         #: The model, the columns and the layers of its last read.
         self._reading: tuple[str, tuple[int, int], frozenset[int]] | None = None
         self.returncode: int | None = None
-        self.exited_s = math.inf
+        self.started_s, self.exited_s = world.network.clock.now_s, math.inf
         #: When its site last gave it to another job or slot.
         self.renamed_s = -math.inf
         self._input, self._output = Input(self._receive, partial(self.exit, 0)), VirtualStdout()
@@ -206,6 +208,11 @@ class SimulatedWorker:
     def runs(self) -> bool:
         """Whether the worker lives, and is not suspended."""
         return self.returncode is None and self._clock.now_s >= self._stopped_until_s
+
+    @property
+    def worked_s(self) -> float:
+        """When the worker last computed or loaded."""
+        return self._busy_until_s
 
     @property
     def reading_s(self) -> float:

@@ -24,6 +24,7 @@ from simulations.peers.workers.backend import HashBackend, backend_of, sample
 from simulations.peers.workers.draft_model import HashDraftBackend, draft_assignment
 from simulations.peers.workers.process import SimulatedWorker
 from simulations.peers.workers.timing import SimulatedGroup
+from topology.plan import Stage
 from transport import TransportError
 
 #: The minimum time of a load, and the time between two reports of its progress.
@@ -91,6 +92,11 @@ class ServingLoop(StepLoop):
         leader = "" if self._assignment.rank0 else self.links.shards[0].name
         return self._worker.job, self.epoch, self._assignment.stage, self._assignment.rank, leader
 
+    @property
+    def group_stage(self) -> Stage | None:
+        """The stage whose other shards the worker has last met; None if its stage has no others."""
+        return None if self._group is None else self._group.stage
+
     def _join_group(self, assignment: Assignment, *_: object) -> TimedGroup | None:
         """Find the stage's other shards at the ends of this worker's pipes. See `mesh.worker.ring.group.open_group`."""
         self._group = None
@@ -131,7 +137,8 @@ class ServingLoop(StepLoop):
         """
         self._worker.devices = (self._worker.device, *(f"{self._worker.site}/{name}" for name in assignment.members))
         if broken := self._worker.world.broken.intersection(self._worker.devices):
-            self._worker.world.tried_broken |= {(self._worker.job, device) for device in broken}
+            for device in broken:
+                self._worker.world.tried_broken_s.setdefault((self._worker.job, device), self._worker.now_s())
             raise WorkerError("the device does not answer")
         if assignment.start == assignment.end == 0 and self._worker.world.draft_model:
             return HashDraftBackend(self._worker, assignment)

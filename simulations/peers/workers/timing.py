@@ -80,8 +80,8 @@ class SimulatedGroup:
         #: Whether the stage waits for other stages between its steps.
         self._waits = shards[worker].stages > 1
         self._model = named(worker.world.models, shards[worker].model)
-        self._stage = stage_of(self._model, shards)
-        sizes = {shard.key: spanned_bytes(self._model, shard.spans(self._model)) for shard in self._stage.shards}
+        self.stage = stage_of(self._model, shards)
+        sizes = {shard.key: spanned_bytes(self._model, shard.spans(self._model)) for shard in self.stage.shards}
         speeds = {f"{s.site}/{d.name}": d.memory_bandwidth for s in shards for d in worker.world.sites[s.site].devices}
         times_s = {device: size / speeds[device] for device, size in sizes.items()}
         #: The share of the stage's computing time in which each device computes while all are healthy.
@@ -99,7 +99,7 @@ class SimulatedGroup:
         slowdowns = self._worker.world.slowdowns
         slowest = max(busy * slowdowns.get(device, 1.0) for device, busy in self._busy.items())
         own = self._busy[self._worker.device] * slowdowns.get(self._worker.device, 1.0)
-        if self._stage.is_group:  # its worker cannot tell its sums from computing
+        if self.stage.is_group:  # its worker cannot tell its sums from computing
             step, own = StepTime(step.compute_s * slowest + step.all_reduce_s, 0.0), 1.0
         has_dozed = self._worker.now_s() - self._computed_at_s >= DOZES_AFTER_S
         waking_s = (cost.waking_s if self._waits else 0.0) + has_dozed * self.habits.waking_s
@@ -118,7 +118,7 @@ class SimulatedGroup:
         if paths not in self._costs:
             links = tuple(_link(*pair, path) for pair, path in zip(self._pairs, paths, strict=True))
             snapshot = Snapshot(tuple(world.sites[name] for name in self._sites), links)
-            self._costs[paths] = stage_cost(snapshot, self._model, self._stage)
+            self._costs[paths] = stage_cost(snapshot, self._model, self.stage)
         return self._costs[paths]
 
     def would_hang(self) -> bool:
