@@ -1,8 +1,8 @@
 """Draws the scenario of a seed from what users have: named GPUs in regions, real models, and clients far away.
 
-Each seed first draws a *theme*, which fixes what its first job needs: replicas, shards, a relay, a long context, or
-nothing special. Sites and jobs are drawn again until the jobs fit. Some jobs then get a goal, if the mesh can meet it.
-The first fault is the loss of something that a job uses, in a calm mesh, so that the oracle can judge it. Then come
+Each seed first draws a *theme*, which fixes what its first job needs: replicas, shards, a relay, a long context, a
+machine with many like GPUs, or nothing special. Sites and jobs are drawn again until the jobs fit. Some jobs then get a
+goal, if the mesh can meet it. The first faults are `aimed` at something that a job uses, in a calm mesh. Then come
 faults of any kind.
 """
 
@@ -20,21 +20,26 @@ from mesh.scenarios.planning import plan_jobs
 from simulations.peers.settings import SimulatorSettings, settings_table
 from simulations.peers.virtual.network import HOME, SYMMETRIC
 from simulations.peers.virtual.process import chance_of
-from simulations.seeds.faults import FIRST_S, draw, draw_join, seconds
+from simulations.seeds.aimed import aimed_s, draw_aimed
+from simulations.seeds.faults import draw, draw_join, seconds
+from topology.cache_size import with_defaults
 from topology.constraints import LEVELS
 from topology.cost.computing import PREFILL_TOKENS
-from topology.plan import Plan, device_of
+from topology.plan import Plan
 from topology.scenario import MeshScenario
 
 _Entry = dict[str, Any]
 
-PLAIN, REPLICAS, SHARDS, RELAYED, LONG_CONTEXT = THEMES = ("plain", "replicas", "shards", "relayed", "long context")
+THEMES: Final = ("plain", "replicas", "shards", "relayed", "long context", "like GPUs")
+PLAIN, REPLICAS, SHARDS, RELAYED, LONG_CONTEXT, LIKE_GPUS = THEMES
 
 #: Sites of one seed lie in a few of these, so that some share a region.
 _LOCATIONS: Final = ("eu-central-1", "eu-west-1", "eu-west-3", "us-east-1", "us-west-2", "ap-southeast-1")
 #: The devices of a site in a cloud with their hourly price, and those of a home or an office.
 _RENTED: Final = (("H100", 3.0), ("4 x H100", 12.0), ("2 x A100 80GB", 4.0), ("4 x L4", 3.2), ("4 x L40S", 7.0))
 _OWNED: Final = (("RTX 4090",), ("2 x RTX 4090",), ("2 x RTX 3090",), ("RTX 5090", "RX 7900 XTX"), ("M3 Ultra 96GB",))
+#: Machines in which a large model takes several GPUs, and leaves some.
+_RACKS: Final = ("5 x L40S", "8 x L40S", "4 x L4", "8 x L4", "4 x RTX 3090", "6 x RTX 4090", "3 x H100")
 _LINES: Final = (("300 Mbit/s", "40 Mbit/s"), ("1 Gbit/s", "200 Mbit/s"), ("1 Gbit/s", "1 Gbit/s"))
 _MODELS: Final = ("llama-3-8b:Q4_K_M", "qwen3-32b:Q4_K_M", "llama-3.3-70b:Q4_K_M", "gpt-oss-120b", "llama-3-8b")
 #: This one fits no single card of a home, and two of them only with a short context.
@@ -60,10 +65,10 @@ GOALS: Final = 1 / 3
 _PAUSES_S: Final = (5, 20, 90)
 #: A goal has to be possible within this share of its pause, because peers plan with measured links, not the true ones.
 _SURE_PAUSE_SHARE: Final = 0.9
-#: The longest time for which the first fault lasts, and the share of the run that it has to itself.
-AIMED_S, AIMED_SHARE = 150.0, 2 / 3
-#: The longest prefill of a load's prompt on the first plan. Longer ones would queue up without any fault.
-MAX_PREFILL_S: Final = 1.0
+#: The lengths of loads' prompts, up to those of coding agents, and of their answers; and their requests a minute.
+_PROMPT_TOKENS, _ANSWER_TOKENS, _PER_MINUTE = (50, 1500, 4000, 8000, 20_000), (5, 20, 60), (2, 6, 12)
+#: The greatest share of the first plan's time that a load's prefills take. More would queue up without any fault.
+_PREFILL_SHARE: Final = 0.3
 _MAX_DRAWS: Final = 200
 
 
@@ -81,8 +86,9 @@ def draw_mesh(
     plain_jobs = document["jobs"]
     document, plans = _with_goals(chance_of(seed, "goals"), document, plans)
     jobs = document["jobs"]
-    aimed = [] if kinds else [_aimed(chance, theme, document, chance.choice(plans[:1] * 2 + plans), faulty_s)]
-    calm_s = AIMED_SHARE * min(faulty_s, AIMED_S / AIMED_SHARE) if aimed else 0.0
+    calm_s = 0.0 if kinds else aimed_s(faulty_s)
+    job, plan = chance.choice([(jobs[0], plans[0])] * 2 + list(zip(jobs, plans, strict=True)))
+    aimed = draw_aimed(chance, document, job, plan, calm_s) if calm_s else []
     faults = list(draw(chance, names, faulty_s - calm_s, kinds))
     if (join := draw_join(chance, f"s{sites}", faulty_s - calm_s, kinds)) is not None:
         document["sites"].append(_site(chance, f"s{sites}", _LOCATIONS))
@@ -95,9 +101,7 @@ def draw_mesh(
     if SYMMETRIC in behind.values():  # such sites need the hub as a relay, which the goals' plans did not know
         document["jobs"] = plain_jobs
     settings |= {user: chance.random() < FURTHER_USERS for user in ("poisons", "trains", "tasks")}
-    document["load"] = [
-        load for job, plan in zip(jobs, plans, strict=True) for load in _loads(chance, job, plan, names)
-    ]
+    document["load"] = [*_loads(chance, document, plans, names)]
     return {
         "duration": seconds(faulty_s),
         "simulator": settings_table(SimulatorSettings(seed, routers=behind, **settings)),
@@ -120,6 +124,8 @@ def _fitting(chance: random.Random, theme: str, names: Sequence[str]) -> tuple[_
             _keep_only(document, ["4 x H100", "2 x A100 80GB"])
         if theme == LONG_CONTEXT and chance.random() < 1 / 2:  # the second site fits only a short context
             _keep_only(document, ["H100", "2 x RTX 4090"])
+        if theme == LIKE_GPUS:
+            _keep_only(document, [chance.choice(_RACKS)])
         scenario = build_scenario(document)
         try:
             plans = [planned.plan for planned in plan_jobs(scenario.snapshot, scenario.jobs)]
@@ -212,38 +218,37 @@ def _job(chance: random.Random, name: str, theme: str, names: Sequence[str]) -> 
         SHARDS: {"shards": 2, "stages": 1},
         RELAYED: {},
         LONG_CONTEXT: {"context": 65536},
+        LIKE_GPUS: {},
     }[theme]
     if theme in (RELAYED, LONG_CONTEXT):
         job["model"] = _LARGE_MODEL
     if theme == SHARDS:
         job |= {"strategy": "tensor_parallelism", "model": chance.choice((job["model"], _LARGEST_MODEL))}
+    if theme == LIKE_GPUS:
+        job |= {"strategy": chance.choice(("auto", "pipeline")), "model": chance.choice((_LARGE_MODEL, _LARGEST_MODEL))}
     holders = chance.choice(([], [job["owner"]], list(names), list(names)))
     return job | ({"constraints": constraints} if constraints else {}) | ({"weights_at": holders} if holders else {})
 
 
-def _loads(chance: random.Random, job: _Entry, plan: Plan, names: Sequence[str]) -> Iterator[_Entry]:
+def _loads(chance: random.Random, document: _Entry, plans: Sequence[Plan], names: Sequence[str]) -> Iterator[_Entry]:
+    """Yield the loads of all jobs. Only a job that is alone is sure to get more context than it has asked for."""
+    snapshot = build_scenario(document).snapshot
+    for job, plan in zip(document["jobs"], plans, strict=True):
+        sized = with_defaults(plan, job.get("constraints"), snapshot) if len(plans) == 1 else plan
+        yield from _loads_of(chance, job, sized, names)
+
+
+def _loads_of(chance: random.Random, job: _Entry, plan: Plan, names: Sequence[str]) -> Iterator[_Entry]:
     """Yield one or two loads of a job, of which the first comes from another site than its owner."""
     others = [name for name in names if name != job["owner"]]
     token_s = plan.predicted.first_token_ms / 1e3 / PREFILL_TOKENS
-    prompts = [50, *(tokens for tokens in (500, 1500) if tokens * token_s < MAX_PREFILL_S)]
+    shortest, *longer = _PROMPT_TOKENS
+    prefilled_a_minute = 60 * _PREFILL_SHARE / token_s
+    limit = min(plan.context - max(_ANSWER_TOKENS), prefilled_a_minute / min(_PER_MINUTE))
     for site in [chance.choice(others), chance.choice(names)][: chance.choice((1, 2))]:
-        lengths = {"prompt_tokens": chance.choice(prompts), "answer_tokens": chance.choice((5, 20))}
-        yield {"job": job["name"], "from": site, "requests": chance.choice(("6/min", "12/min")), **lengths}
-
-
-def _aimed(chance: random.Random, theme: str, document: _Entry, plan: Plan, faulty_s: float) -> _Entry:
-    """The loss of a device, a site or a region that a plan uses, of the first job's owner, or of a relay."""
-    shard = chance.choice(plan.shards)
-    region = next(site["location"] for site in document["sites"] if site["name"] == shard.site)
-    in_region = [site for site in document["sites"] if site["location"] == region]
-    targets = [device_of(shard.key), shard.site, document["jobs"][0]["owner"]]
-    targets += [region] if len(in_region) < len(document["sites"]) else []
-    if theme == SHARDS:
-        targets += [device_of(shard.key)] * 3
-    if theme == RELAYED:
-        targets += [site["name"] for site in document["sites"][2:]] * 3
-    target = chance.choice(targets)
-    actions = ("lose", "lose", "lose", "kill") + (() if "/" in target else ("lose", "stop", "drain", "cut"))
-    ends_s = AIMED_SHARE * min(faulty_s, AIMED_S / AIMED_SHARE)
-    at_s = round(chance.uniform(0.5, 1.0) * min(FIRST_S, ends_s / 4), 1)
-    return {"at": seconds(at_s), chance.choice(actions): target, "for": seconds(round(ends_s - at_s, 2))}
+        fitting = [shortest, *(each for each in longer if each <= limit)]
+        tokens = chance.choice([*fitting, fitting[-1]])
+        rates = [each for each in _PER_MINUTE if each * tokens <= prefilled_a_minute or each == min(_PER_MINUTE)]
+        lengths = {"prompt_tokens": tokens, "answer_tokens": chance.choice(_ANSWER_TOKENS)}
+        rate = chance.choice(rates[-2:])
+        yield {"job": job["name"], "from": site, "requests": f"{rate}/min", **lengths}
