@@ -2,8 +2,7 @@
 
 With quantised weights, logits depend a little on the split, the batch and the prefix cache. So a prompt repeats a list
 of random words, and the model recites it once more: it is sure of each token, but only if its KV cache has the list.
-Each prompt has another list, so a token from another request is wrong too. The prompts are short, because a pause
-includes the prefill of all clients' texts, while the status predicts it for one.
+Each prompt has another list, so a token from another request is wrong too.
 """
 
 from __future__ import annotations
@@ -36,8 +35,8 @@ class Question(NamedTuple):
 
 
 def prompt_of(number: int) -> str:
-    """The prompt with this number: four lines with the same four words, and the beginning of a fifth."""
-    words = random.Random(number).sample(_WORDS.split(), 4)
+    """The prompt with this number: four lines with the same 4 to 13 words, and the beginning of a fifth."""
+    words = random.Random(number).sample(_WORDS.split(), 4 + 3 * (number % 4))
     return "\n".join([*[" ".join(words)] * 4, words[0]])
 
 
