@@ -18,7 +18,8 @@ DROPPED_SITE_KEYS: Final = ("widens", "ggml_shards", "older_workers")
 def present_model(document: Mapping[str, Any]) -> dict[str, Any]:
     """A model's document with each format's details in place. Raises ValueError if their counts differ.
 
-    Sizes that its tables of layers replace are left out, so that it equals today's description of the same files.
+    Sizes that its tables of layers replace are left out, so that it equals today's description of the same files. A
+    model that was stored with its widest KV cache in place of the mean one still differs, so its job is planned anew.
     """
     stored = document.get("formats", ())
     pairs = zip(stored, document.get("format_details") or [{}] * len(stored), strict=True)

@@ -1,4 +1,4 @@
-"""The chat commands: `run` loads a model if necessary, `chat` uses a listed one, and `serve` serves one to tools."""
+"""The chat commands: `run` loads a model if necessary, and `serve` serves one to tools."""
 
 from __future__ import annotations
 

@@ -50,7 +50,7 @@ class Observations:
     #: The seconds by which a site's clock is ahead, where that is too much.
     clocks_off_s: Mapping[str, float] = field(default_factory=dict)
     certificate_days: Mapping[str, float] = field(default_factory=dict)
-    #: For each site whose release does not mix with the others, the message that says which to upgrade.
+    #: For each site that shares no protocol with this peer, the message that says which to upgrade.
     incompatible: Mapping[str, str] = field(default_factory=dict)
     #: See `mesh.daemon.power.service.Power.described`.
     power: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)

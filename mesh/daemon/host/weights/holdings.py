@@ -187,6 +187,7 @@ def read_held(entry: Any) -> list[dict[str, Any]]:
 
 def shared_roots(entry: Any) -> set[bytes]:
     """The root hashes that a site's gossip entry says are shared: none unless it sets the private ones apart."""
+    # Peers of other protocols gossip too, and their lists must not make a private copy count as shared.
     rows = read_held(entry) if isinstance(entry, Mapping) and "private" in entry else ()
     return {row["root"] for row in rows if row["root"]}
 

@@ -623,7 +623,7 @@ class Successor:
                 await trio.sleep(RETRY_S)
 
         async with trio.open_nursery() as nursery:
-            # A site that shares a protocol only with the former owner refuses every call, which would pass for a veto.
+            # A site of another protocol refuses every call, which would pass for a veto.
             skipped = {followed.owner, *self._view.incompatible()}
             for ring, counter, sites in self._hosts(job):
                 for site in sorted(sites - skipped):
