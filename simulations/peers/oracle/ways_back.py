@@ -98,6 +98,7 @@ class WaysBack:
         self._files = named(self._world.models, costs.model.name)
         self._rings = rings
         self._may_move = _CONFINING.isdisjoint(constraints)
+        self._may_unshard = "shards" not in constraints
         self._may_reshape = self._may_move and _SHAPING.isdisjoint(constraints)
 
     def quickest(self, demand: Demand) -> WayBack:
@@ -174,7 +175,7 @@ class WaysBack:
             moved = replace(stage, shards=tuple(filter(None, placed)))
             if len(moved.shards) == len(stage.shards) and self._are_alike(devices_of((moved,))) and self._costs[moved]:
                 yield moved
-        for key in free if stage.is_group else ():
+        for key in free if stage.is_group and self._may_unshard else ():
             whole = self._stage(key, stage.start, context, stage.rank0, range(stage.start, stage.end))
             if whole and whole.end == stage.end:
                 yield whole
