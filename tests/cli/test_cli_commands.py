@@ -364,7 +364,7 @@ def test_top_shows_the_jobs_that_come(run, peer, monkeypatch):
 
     monkeypatch.setattr("mesh.cli.view.top.time.sleep", sleep)
     code, out, _ = run("top")
-    assert code == 130 and "berlin: 1 alive, 1 dead" in out and "org/model" in out
+    assert code == 130 and "berlin: 1 online" in out and "org/model" in out
     assert [job["job"] for job in json.loads(run("top", "--json")[1])["jobs"]] == ["job-1"]
 
 

@@ -51,7 +51,7 @@ async def test_the_former_root_is_never_announced_with_the_new_fingerprint(tmp_p
 
 async def test_a_model_keeps_its_fingerprint_if_its_file_is_replaced_while_it_is_fetched(tmp_path):
     def entry(root, sampled):
-        row = {"root": root, "name": "m", "layers": [[0, 4]], "whole": True}
+        row = {"root": root, "name": "m", "layers": [[0, 4]], "whole": True, "bytes": 1, "total": 1, "cached": False}
         return {"models": [row], "fingerprints": [[modelfile_key("m"), sampled]]}
 
     class Store(FakeStore):

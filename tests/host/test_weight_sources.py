@@ -31,7 +31,8 @@ async def asked_within(seconds, layers, *, alive=lambda site: True, answers_s=0.
         await trio.sleep(answers_s)
         raise PeerUnreachable("no answer")
 
-    held = {site: {"models": [{"root": ROOT, "name": "m", "layers": [run]}]} for site, run in layers.items()}
+    row = {"root": ROOT, "name": "m", "whole": False, "bytes": 0, "total": 0, "cached": False}
+    held = {site: {"models": [{**row, "layers": [run]}]} for site, run in layers.items()}
     fetches = Fetches("here", SimpleNamespace(call=call), SimpleNamespace(get=get), held=lambda: held)
     fetches.attach(SimpleNamespace(alive=alive, recent=lambda: SimpleNamespace(links=())), None)
     with trio.move_on_after(seconds):

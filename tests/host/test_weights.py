@@ -141,7 +141,8 @@ async def test_a_path_in_another_sites_request_is_neither_hashed_nor_opened(tmp_
 
 
 def told(root, name="m"):
-    return {"models": [{"root": root, "name": name, "layers": [[0, 4]], "whole": True, "bytes": 1, "total": 1}]}
+    sizes = {"layers": [[0, 4]], "whole": True, "bytes": 1, "total": 1}
+    return {"models": [{"root": root, "name": name, "cached": False, **sizes}]}
 
 
 async def test_a_name_that_leads_nowhere_is_filled_by_a_root_that_was_named_alone(tmp_path):

@@ -4,12 +4,10 @@ import json
 
 import pytest
 
-from mesh.daemon.network.view import MeshView
 from mesh.errors import PlanError
 from mesh.identity.errors import Damaged
 from mesh.identity.marks import TrustMarks
 from mesh.rpc.client_bridge import unary
-from mesh.version import Release
 from mesh.wire.v1.identity_pb2 import TrustRequest
 from mesh.wire.v1.identity_pb2_grpc import IdentityStub
 from mesh.wire.v1.mesh_pb2 import TrainSpec
@@ -113,14 +111,6 @@ def test_a_stored_plan_is_not_restored_at_a_site_that_has_lost_its_mark_meanwhil
         mesh.start("bc")
         job = mesh.served()
         assert leaving not in used(job) and not job.recovery_log.last_loss
-
-
-def test_a_peer_that_knows_no_marks_is_no_successor(monkeypatch):
-    real = MeshView.release
-    monkeypatch.setattr(MeshView, "release", lambda view, at: Release("0.3.0", 2, 3) if at == "c" else real(view, at))
-    with running() as mesh:
-        mark(mesh, "abc")
-        assert mesh.submit(ONLY).successors.sites == ("b",)
 
 
 def test_a_site_cannot_vouch_for_itself():

@@ -205,7 +205,7 @@ def test_a_longer_context_grows_the_heads_cache_too(spec):
 def test_a_ring_that_cannot_run_the_head_says_why(spec):
     plan = partition(MESH, spec, {"stages": 3, "context": 64, "trusted_sites": ["a", "b"]})
     assert "token ids" in plan.why[-1]
-    assert not any("head" in each.to_dict() for each in assignments(plan, job="", epoch=(0, ""), model="").values())
+    assert not any(each.drafting.head for each in assignments(plan, job="", epoch=(0, ""), model="").values())
 
 
 def test_a_head_is_left_out_where_only_the_model_fits(spec):
