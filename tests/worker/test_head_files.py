@@ -249,4 +249,4 @@ def test_a_ring_that_cannot_carry_taps_says_why_and_carries_none(spec):
     plan = partition(MESH, replace(spec, no_pytorch=""), asked)
     assert "it needs llama.cpp at every stage" in plan.why[-1]
     documents = [each.to_dict() for each in assignments(plan, job="", epoch=(0, ""), model="").values()]
-    assert not any({"head", "head_model", "head_content", "taps"} & each.keys() for each in documents)
+    assert not any(each[key] for each in documents for key in ("head", "head_model", "head_content", "taps"))
