@@ -87,10 +87,11 @@ def test_the_quickest_way_follows_from_what_truly_works(fault, words, seconds):
 
 
 @pytest.mark.parametrize(("promised_s", "told"), [(1.0, "has waited 12 s"), (20.0, None), (200.0, "answered within")])
-def test_a_promise_that_is_off_either_way_is_found(promised_s, told, monkeypatch):
+@pytest.mark.parametrize("lasting", [{}, {"for": "2 min"}], ids=["for good", "for a while"])
+def test_a_promise_that_is_off_either_way_is_found(promised_s, told, lasting, monkeypatch):
     honest = Survival.of
     monkeypatch.setattr(Survival, "of", lambda losses, *spares: honest([SiteLoss("a", promised_s)], *spares))
-    seen = simulate(two_sites({"lose": "a"}))
+    seen = simulate(two_sites({"lose": "a", **lasting}))
     found = [violation.what for violation in seen.violations if violation.check == PROMISE]
     assert [told in what for what in found] == ([True] if told else [])
 

@@ -81,7 +81,7 @@ class PromiseJudge:
                 if run.now_s - since_s > limit_s + prefill_s:
                     yield f"{client.name} has waited {run.now_s - since_s:.0f} s"
         # The status names only its worst loss, so only that one can be too short.
-        is_worst = loss.fault.target == survival["site"] and loss.fault.for_s == math.inf
+        is_worst = loss.fault.target == survival["site"] and loss.ended_s == math.inf
         has_resumed = all(client.token_at_s > loss.began_s + NOTICED_S for client in clients)
         is_early = is_worst and has_resumed and _pause_s(survival) > _tolerated_s(run.now_s - loss.began_s)
         if is_early and not self._has_windfall(watched, loss.began_s):
