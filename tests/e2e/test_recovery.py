@@ -173,7 +173,9 @@ def test_a_job_leaves_a_drained_site_and_loses_no_token(whole, exact_gguf):
             while victim in job.refresh().plan.sites:
                 assert time.monotonic() < deadline
                 assert job.generate([5, 6, 7], max_tokens=TOKENS, ignore_eos=True).token_ids == tokens
-            assert [each["noticed"]["how"] for each in job.last.recoveries] == ["drain"]
+            # The status shows the next plan as soon as its epoch begins, and the move only once that ring serves.
+            assert job.generate([5, 6, 7], max_tokens=TOKENS, ignore_eos=True).token_ids == tokens
+            assert [each["noticed"]["how"] for each in job.refresh().recoveries] == ["drain"]
 
 
 @on_one
