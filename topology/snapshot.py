@@ -7,6 +7,7 @@ a process that only shows a snapshot, or looks up single links, never loads it.
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from functools import cached_property, wraps
@@ -19,6 +20,7 @@ from topology.documents import read_document
 from topology.errors import abridged
 from topology.stored import extended_sites
 from topology.versions import DOCUMENT_VERSION, check_version
+from topology.workers import Worker, WorkerState
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -221,6 +223,15 @@ class Site:
     #: The bytes/s of an all-reduce between two of its workers that passes the host's memory, as all do but NCCL's and
     #: those of a `GpuGroup`. 0 if unknown: `local_bandwidth` then counts.
     host_sum_bandwidth: float = 0.0
+    #: The inventory that it has reported together with its devices' free memory. Documents leave it out.
+    workers: tuple[Worker, ...] = field(default=(), repr=False)
+
+
+def site_fields(site: Site) -> dict[str, Any]:
+    """The plain values that documents have of a site."""
+    document = asdict(replace(site, workers=()))
+    del document["workers"]
+    return document
 
 
 @dataclass(frozen=True, slots=True)
@@ -491,6 +502,26 @@ class Snapshot:
         sites = (replace(site, devices=tuple(freed(site, device) for device in site.devices)) for site in self.sites)
         return Snapshot(tuple(sites), self.links)
 
+    def without_workers(self, rings: Collection[str]) -> Snapshot:
+        """Release the memory that sites report for the workers of some rings, and for any worker that is ending.
+
+        Args:
+            rings: The ids of the rings or trainings.
+
+        Returns:
+            A copy in which that memory is free. The sites still list the workers, now without memory of their own.
+        """
+        freed = Counter[str]()
+
+        def released(site: Site, worker: Worker) -> Worker:
+            if worker.ring not in rings and worker.state is not WorkerState.ENDING:
+                return worker
+            freed.update({f"{site.name}/{device}": size for device, size in worker.taken_bytes.items()})
+            return replace(worker, memory_bytes=worker.spare_bytes)
+
+        sites = tuple(replace(s, workers=tuple(released(s, worker) for worker in s.workers)) for s in self.sites)
+        return Snapshot(sites, self.links).with_freed(freed)
+
     def to_dict(self) -> SnapshotDict:
         """A JSON document, the inverse of `from_dict`.
 
@@ -499,7 +530,7 @@ class Snapshot:
         """
         # A link has plain fields only. `asdict` copies deeply, which takes ten times as long for thousands of links.
         links = tuple({name: getattr(link, name) for name in _OF_LINK} for link in self.links)
-        sites = tuple(asdict(site) for site in self.sites)
+        sites = tuple(map(site_fields, self.sites))
         document: dict[str, Any] = {"version": DOCUMENT_VERSION, "sites": sites, "links": links}
         return cast(SnapshotDict, {**document, "notes": tuple(map(asdict, self.notes))} if self.notes else document)
 

@@ -6,6 +6,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import asdict, replace
+from itertools import count, repeat
 from typing import Any
 
 import trio
@@ -17,8 +18,10 @@ from mesh.daemon.host.service import PeerService
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.http.monitoring.metrics import DeviceMemory
 from mesh.daemon.jobs.ids import mark
+from mesh.daemon.jobs.inventory import MAX_GOSSIPED, worker_rows
 from mesh.daemon.jobs.published import DownRing, PublishedJob
 from mesh.daemon.network.health import Observations, Problem, problems
+from mesh.daemon.network.loads import LOAD, VERSION
 from mesh.daemon.network.nat.paths import PATHS, read_paths
 from mesh.daemon.network.presence import Presence
 from mesh.daemon.network.view import MeshView
@@ -63,8 +66,6 @@ MAX_JOBS_ENTRY_BYTES, MAX_MODEL_CHARACTERS = 30_000, 64
 MAX_WAITING_CHARACTERS = 200
 #: How long jobs have to move away from a site that pauses, and from one that gives way, which takes a second to notice.
 PAUSE_S, GIVE_WAY_S = 3.0, 2.0
-#: A site with workers of more rings than this does not list them in gossip.
-MAX_HOSTED = 16
 
 
 class Peer:
@@ -104,6 +105,8 @@ class Peer:
         self._service = service
         self._state = "serving"
         self._orphans: list[list[Any]] = []
+        self._load: dict[str, Any] = {}
+        self._load_versions = zip(repeat(wall()), count(), strict=False)
         self.presence = Presence(gossip, wall, self.revoked_others)
         #: `HOST:PORT` of gossip and control in the site's own network. It stays if the site turns out outbound-only.
         self.local_address = str(gossip.address)
@@ -245,8 +248,8 @@ class Peer:
             self.publish_load()
 
     def publish_load(self) -> None:
-        """Publish the memory available to a new job, how much of that is lent to running jobs as spare memory, and
-        which devices are busy, or slower than calibrated.
+        """Publish the site's workers, the memory available to a new job, how much of that is lent to running jobs as
+        spare memory, and which devices are busy, or slower than calibrated.
         """
         self._service.leases.may_park = self.staying and not self._is_drained
         spare = self._service.load.spare.by_device()
@@ -255,20 +258,24 @@ class Peer:
             "lent": self._service.load.spare.lent_bytes(),
             "slowdown": dict(self._service.load.activity.slowdowns),
             "busy": sorted(self._service.load.activity.busy),
+            "workers": worker_rows(self._service.inventory()),
         }
-        if len(hosted := sorted(job.id for job in self._service.load.jobs if job.reserved_bytes)) <= MAX_HOSTED:
-            load["hosts"] = hosted
         load |= {"spares": True} if self._shares_spares else {}
         load |= {} if self.staying and not self._is_drained else {"drained": True}
         if self._drained and self.staying and self._state == "serving" and not self._service.is_paused:
             load["stays"] = True  # its jobs may take their time to move
         if self._is_paused or self._paused_for:  # which term it is would tell others what its owner is doing
             load["paused"] = "owner" if self._is_paused else "terms"
+        if load == self._load:
+            return
+        self._load, load = load, load | {VERSION: next(self._load_versions)}
+        self._service.load.report(codec.encode(load))
+        load["workers"] = load["workers"][:MAX_GOSSIPED]
         try:
-            self._gossip.publish("load", load)
+            self._gossip.publish(LOAD, load)
         except ValueError:  # with hundreds of devices the site's entries may be too large together
             self.publish_jobs(0)
-            self._gossip.publish("load", load)
+            self._gossip.publish(LOAD, load)
             self.publish_jobs()
 
     def publish_jobs(self, max_bytes: int = MAX_JOBS_ENTRY_BYTES) -> None:

@@ -147,6 +147,8 @@ class Assignment:
     #: The weight format for ggml or jax: "float32" or "bfloat16"; for ggml also "float16", "q8_0", or empty for the
     #: file's own format.
     format: _Word = ""
+    #: `topology.plan.Shard.held`, which the host reports in its inventory.
+    held: Annotated[str, Meta(max_length=64)] = field(default="", compare=False)
     #: A whole draft model, which runs beside rank 0 of the first stage. Its `memory_bytes` are part of the shard's.
     draft: Assignment | None = None
     #: Whether the worker keeps reporting its cached requests and open channels (`mesh.protocol.worker.HoldsEvent`).
@@ -409,6 +411,7 @@ def assignments(
                 backend=shard.backend,
                 totals=_totals(plan.model, shard) if len(stage.shards) > 1 else (),
                 format=_requested_format(plan.model, shard),
+                held=shard.held,
                 all_on_gpus=on_gpus and shard.backend != GGML,
                 host_experts=plan.model.file_layer(min(stage.start + shard.host_experts, stage.end)) - start,
                 host_bytes=shard.host_bytes,

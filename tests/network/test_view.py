@@ -201,8 +201,8 @@ def test_those_who_look_again_and_again_share_a_picture_that_costs_little():
             now[0] += costs
             return super().members()
 
-        def entries(self, key):
-            return {"a": {"free": {"cpu0": int(now[0])}}} if key == "load" else super().entries(key)
+        def entry(self, site, key):
+            return {"free": {"cpu0": int(now[0])}} if key == "load" else super().entry(site, key)
 
     mesh = MeshView("a", SlowGossip({"capabilities": {"a": capabilities()}}), local=object(), clock=lambda: now[0])
     pictures = []
@@ -212,6 +212,21 @@ def test_those_who_look_again_and_again_share_a_picture_that_costs_little():
             pictures.append(picture)
     assert len(pictures) * costs < 0.1 * now[0], "taking pictures took a tenth of the daemon's time"
     assert len(pictures) >= 20, "a picture was older than half a minute"
+
+
+def test_a_snapshot_that_took_long_on_a_busy_machine_is_renewed_within_seconds():
+    now, stalls_s, load = [0.0], [15.0], {"free": {"cpu0": 300}}
+
+    class StallingGossip(FakeGossip):
+        def members(self):
+            now[0] += stalls_s.pop() if stalls_s else 0.0
+            return super().members()
+
+    gossip = StallingGossip({"capabilities": {"a": capabilities()}, "load": {"a": load}})
+    mesh = MeshView("a", gossip, local=object(), clock=lambda: now[0])
+    assert mesh.recent().sites[0].devices[0].free_bytes == 300
+    gossip._entries["load"]["a"], now[0] = {"free": {"cpu0": 100}}, now[0] + 10
+    assert mesh.recent().sites[0].devices[0].free_bytes == 100
 
 
 def test_a_pair_whose_workers_cannot_connect_is_no_link_for_a_while():

@@ -45,7 +45,7 @@ from topology.files.snapshot_keys import without_snapshot_keys
 from topology.locations.round_trips import location_guess
 from topology.network.relays import with_relays
 from topology.scenario import SiteLine
-from topology.snapshot import Device, Link, Pair, Site, Snapshot
+from topology.snapshot import Device, Link, Pair, Site, Snapshot, site_fields
 from topology.versions import NewerDocument, check_version
 
 #: A bound far above any mesh that could be planned: a file with more is a mistake.
@@ -111,7 +111,7 @@ def cluster_document(snapshot: Snapshot, *, with_defaults: bool = False) -> dict
 
 def site_document(site: Site, *, with_defaults: bool = False) -> dict[str, Any]:
     """A site as an entry of `sites`."""
-    document = asdict(site)
+    document = site_fields(site)
     rtt_s, bandwidth = document.pop("local_rtt_s"), document.pop("local_bandwidth")
     document["local_link"] = {"rtt_ms": rtt_s * 1e3, "bandwidth_bytes_per_s": bandwidth}
     document["devices"] = [device_document(device, with_defaults=with_defaults) for device in site.devices]

@@ -122,11 +122,14 @@ class HostedJob:
 
     def spare_on(self, device: str) -> int:
         """The reclaimable bytes in the KV caches of this job's workers on a device, but for parked workers."""
-        serving = self.reserved_bytes.keys() - self.parked
-        slots = (slot for slot in serving if device_of(slot) == device)
-        groups = (shard for slot, shard in self.shards.items() if slot in serving and device in shard.members)
-        own_bytes = sum(min(self.reserved_bytes[slot], self.spare_bytes.get(slot, 0)) for slot in slots)
-        return own_bytes + sum(min(shard.member_bytes, shard.member_spare_bytes) for shard in groups)
+        return sum(self.spare_in(slot, device) for slot in self.reserved_bytes.keys() - self.parked)
+
+    def spare_in(self, slot: str, device: str) -> int:
+        """The reclaimable bytes in the KV cache of a slot's worker on a device."""
+        if device_of(slot) == device:
+            return min(self.reserved_bytes[slot], self.spare_bytes.get(slot, 0))
+        shard = self.shards.get(slot)
+        return min(shard.member_bytes, shard.member_spare_bytes) if shard and device in shard.members else 0
 
     def devices_of(self, slot: str) -> tuple[str, ...]:
         """The devices on which a slot's worker computes: its own, and the others of its GPU group."""

@@ -75,6 +75,7 @@ class PeerService:
         #: Whether the machine's owner has taken the devices back. No worker starts meanwhile.
         self.is_paused = False
         self.leases = Leases(load, pool, supervisor)
+        self.inventory = supervisor.inventory
 
     async def drain(self) -> None:
         """Before this peer leaves, refuse new shards and wait until no worker is left. The caller sets the timeout.
@@ -396,9 +397,12 @@ class PeerService:
             nursery.start_soon(self._watch_leases, nursery)
 
     async def _watch_leases(self, nursery: trio.Nursery) -> None:
+        workers = self.inventory()
         while True:
             await trio.sleep(LEASE_S / 5)
             self.load.update(trio.current_time())
+            if workers != (workers := self.inventory()):  # a load may end that nobody waits for
+                self.load.notify()
             for job in self.load.jobs:
                 for listener in list(job.listeners):
                     # Send a heartbeat even if no worker runs yet: silence must mean that the peer is gone.

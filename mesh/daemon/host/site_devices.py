@@ -139,6 +139,18 @@ class SiteDevices:
             return {self.of(slot).device.host: shard.host_bytes}
         return {} if shard is None else dict.fromkeys(shard.members, shard.member_bytes)
 
+    def bytes_of(self, job: HostedJob, slot: str) -> dict[str, int]:
+        """The memory of a slot's worker, by device."""
+        return {device_of(slot): job.reserved_bytes[slot], **self._elsewhere(job, slot)}
+
+    def spare_of(self, job: HostedJob, slot: str) -> dict[str, int]:
+        """The part of `bytes_of` that is published as free, without zeros."""
+        if slot in job.parked:
+            return self.bytes_of(job, slot)
+        shared = (local.device.name for local in self if not local.device.exclusive)
+        devices = set(job.devices_of(slot)).intersection(shared)
+        return {device: size for device in sorted(devices) if (size := job.spare_in(slot, device))}
+
     def parked_bytes(self, job: HostedJob, name: str) -> int:
         """The memory that a job's parked workers hold on a device, wherever they run."""
         own = (job.reserved_bytes[slot] for slot in job.parked if device_of(slot) == name)

@@ -11,6 +11,7 @@ from mesh.daemon.host.hosted import HostedJobs
 from mesh.daemon.host.site_devices import SiteDevices
 from mesh.daemon.host.spare_memory import SpareMemory
 from mesh.devices.local import LocalDevice
+from mesh.wire.v1 import peer_pb2
 
 #: See `mesh.daemon.host.speed_test.timed_ratio`.
 SpeedTest = Callable[[LocalDevice, int], Awaitable[float | None]]
@@ -35,6 +36,8 @@ class SiteLoad:
         self.use(devices)
         #: How many workers are loading weights.
         self.loading = 0
+        #: The entry "load" as this peer has last published it, for its replies.
+        self.packed = b""
         self._on_change = on_change
         self._changed = trio.Event()
 
@@ -106,6 +109,12 @@ class SiteLoad:
                     with trio.CancelScope(shield=True):
                         await trio.to_thread.run_sync(save, times)
                     saved = times
+
+    def report(self, packed: bytes) -> None:
+        """Send the owners that listen a new entry "load", ahead of any event that follows from the change."""
+        self.packed = packed
+        for listener in (listener for job in self.jobs for listener in job.listeners):
+            listener.send_nowait(peer_pb2.WorkerEvent(alive=peer_pb2.AliveEvent(), load=packed))
 
     def notify(self) -> None:
         """Publish the load, and wake those who wait in `idle`. Call it after changing a reservation."""

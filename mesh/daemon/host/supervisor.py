@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
+from dataclasses import replace
+from operator import attrgetter
 from types import MappingProxyType
 
 import trio
@@ -14,7 +17,9 @@ from mesh.daemon.host.site_load import SiteLoad
 from mesh.daemon.host.workers import PoolEvent, WorkerPool
 from mesh.daemon.host.workloads import HostedWorkload, WorkerSlots
 from mesh.errors import MeshError, ModelMissing, RequestError
+from mesh.protocol.assignment import Assignment
 from topology.plan import device_of
+from topology.workers import Worker, WorkerState
 
 
 async def cleared(device: str) -> None:
@@ -42,6 +47,8 @@ class WorkerSupervisor:
         self._cleared = cleared
         #: For each worker that is ending: an event for when its memory is free, and its devices.
         self._ending: dict[trio.Event, tuple[str, ...]] = {}
+        #: How many calls are starting, and how many are ending the worker in each slot, by the job's name and the slot.
+        self._starts, self._stops = Counter[tuple[str, str]](), Counter[tuple[str, str]]()
         slots = WorkerSlots(pool, load.capacity, self.end_worker)
         self._workloads = {name: make(slots) for name, make in workloads.items()}
 
@@ -50,6 +57,26 @@ class WorkerSupervisor:
         if name not in self._workloads:
             raise RequestError(f"{self._load.site} runs no {name!r}")
         return self._workloads[name]
+
+    def inventory(self) -> list[Worker]:
+        """The site's workers, each from its reservation of memory until it has exited."""
+        return [self._described(job, slot) for job in self._load.jobs for slot in job.reserved_bytes]
+
+    def _described(self, job: HostedJob, slot: str) -> Worker:
+        devices = self._load.capacity
+        worker = Worker(job.id, slot, self._state(job, slot), devices.bytes_of(job, slot), devices.spare_of(job, slot))
+        if (own := job.shards.get(slot)) is None:
+            return worker
+        worker = replace(worker, start=own.start, end=own.end, held=own.held, members=own.members)
+        return replace(worker, kv_heads=own.shard.kv_heads, columns=own.shard.columns, heads=own.shard.heads)
+
+    def _state(self, job: HostedJob, slot: str) -> WorkerState:
+        if self._stops[job.name, slot] and not self._starts[job.name, slot]:
+            return WorkerState.ENDING
+        if slot in job.parked:
+            return WorkerState.IDLE
+        is_ready = self._pool.is_loaded(job.name, slot) and not self._starts[job.name, slot]
+        return WorkerState.READY if is_ready else WorkerState.LOADING
 
     @asynccontextmanager
     async def reserved(
@@ -69,6 +96,10 @@ class WorkerSupervisor:
         job.reserved_bytes[slot], job.spare_bytes[slot] = memory_bytes + leaving_bytes, spare_bytes + leaving_bytes
         job.begun[slot] += not serves
         begun = job.begun[slot]
+        # A worker that has its shard already only reports what it has cached.
+        has_shard = (had := self._pool.shard(job.name, slot)) is not None and _is_same(had, job.shards.get(slot))
+        start = Counter({(job.name, slot): int(not (serves or has_shard))})
+        self._starts += start
         self._load.notify()
         self._load.loading += 1
         try:
@@ -78,19 +109,18 @@ class WorkerSupervisor:
                 yield
             if leaving_bytes and job.begun[slot] == begun and slot in job.reserved_bytes:
                 job.reserved_bytes[slot], job.spare_bytes[slot] = memory_bytes, spare_bytes
-                self._load.notify()
         except MeshError as error:
             # A worker of an earlier epoch may still exist. If `begun` has changed, a newer worker owns the slot.
             stays = serves or (isinstance(error, ModelMissing) and before_bytes > 0)
             if job.begun[slot] == begun and stays and slot in job.reserved_bytes:
                 job.reserved_bytes[slot], job.spare_bytes[slot] = before_bytes, before_spare
-                self._load.notify()
             elif job.begun[slot] == begun:
                 await self._stop(job, slot)
-                self._load.notify()
             raise
         finally:
+            self._starts -= start
             self._load.loading -= 1
+            self._load.notify()
 
     async def forward_events(self, nursery: trio.Nursery) -> None:
         """Pass each worker's events to its workload or its job's owner. Runs until cancelled."""
@@ -143,9 +173,12 @@ class WorkerSupervisor:
         begun, freed = job.begun[device], trio.Event()
         job.end_observers()
         self._ending[freed] = job.devices_of(device)
+        self._stops += (stop := Counter([(job.name, device)]))
+        self._load.notify()
         try:
             await self._pool.release(job.name, device)
         finally:
+            self._stops -= stop
             del self._ending[freed]
             freed.set()
             if job.begun[device] == begun:  # else another worker has the device and its memory now
@@ -166,3 +199,9 @@ class WorkerSupervisor:
             if now is None or device not in now.reserved_bytes:
                 with trio.CancelScope(shield=True):
                     await self._pool.release(job.name, device)
+
+
+def _is_same(had: Assignment, wanted: Assignment | None) -> bool:
+    """Whether a worker that has loaded one shard has the layers and the KV cache of another."""
+    size = attrgetter("start", "end", "memory_bytes")
+    return wanted is not None and size(had) == size(wanted)

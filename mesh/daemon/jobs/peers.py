@@ -18,6 +18,7 @@ from mesh.wire.v1 import peer_pb2
 from topology.explain.eviction import RunningJob
 from topology.network.eligible import SiteLabels
 from topology.snapshot import Snapshot
+from topology.workers import Worker, WorkerState
 
 
 class ProgressListener(Protocol):
@@ -204,8 +205,8 @@ class ClusterView(Protocol):
         """Whether a drained site will soon end its workers: it is paused, preempted or stopping."""
         ...
 
-    def has_workers(self, site: str, job: str) -> bool:
-        """Whether a site has workers of a ring, running or parked. True if it has too many to list them."""
+    def workers(self, site: str) -> Sequence[Worker]:
+        """A site's inventory, as it has last reported it in gossip or in a reply. Empty if the site is not alive."""
         ...
 
     async def offer(self, model: str, content: str, progress: ProgressListener, job: str = "") -> bytes:
@@ -240,6 +241,11 @@ class ClusterView(Protocol):
     def peer(self, site: str) -> PeerCalls:
         """Return the RPC client for a site's peer. Raises PeerUnreachable if its address is unknown."""
         ...
+
+
+def has_workers(view: ClusterView, site: str, ring: str) -> bool:
+    """Whether a site reports a worker of a ring that is not ending."""
+    return any(worker.ring == ring and worker.state is not WorkerState.ENDING for worker in view.workers(site))
 
 
 def left_out(view: ClusterView) -> list[str]:

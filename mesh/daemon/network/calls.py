@@ -79,6 +79,8 @@ class RemotePeer(Connection):
         that.
         """
         super().__init__(address, credentials, pings, rtt_s=rtt_s)
+        #: Gets the peer's load whenever a reply has it: see `mesh.daemon.network.loads`.
+        self.on_load: Callable[[bytes], None] = lambda packed: None
         self._proven = proven
         self._target = self._present_target()
         self._peer = peer_pb2_grpc.PeerStub(self.transport)
@@ -222,7 +224,7 @@ class RemotePeer(Connection):
 
     async def release(self, request: peer_pb2.ReleaseRequest) -> None:
         """Have the peer stop its workers of a job."""
-        await self._ask(self._peer.Release, request, "release", CALL_DEADLINE_S)
+        self.on_load((await self._ask(self._peer.Release, request, "release", CALL_DEADLINE_S)).data)
 
     async def displace(self, request: peer_pb2.DisplaceRequest) -> None:
         """Have the peer preempt one of its jobs for a job of higher priority. Returns when the job's workers
@@ -379,6 +381,9 @@ class RemotePeer(Connection):
 
     async def _receive[M](self, messages: ReplyStream[M], what: str) -> M | None:
         try:
-            return await messages.receive()
+            message = await messages.receive()
         except grpc.RpcError as error:
             raise self.error(error, what, PREPARE_DEADLINE_S, begun=True) from None
+        if isinstance(message, peer_pb2.PrepareEvent | peer_pb2.WorkerEvent) and message.load:
+            self.on_load(message.load)
+        return message

@@ -16,6 +16,7 @@ from msgspec.structs import asdict
 from mesh.common.codec import Share, convert
 from mesh.daemon.host.slowdown import MAX_SLOWDOWN
 from mesh.daemon.host.weights.holdings import read_disk, read_held
+from mesh.daemon.jobs.inventory import read_workers
 from mesh.daemon.jobs.published import Sizes
 from mesh.daemon.network.device_entries import each_device
 from topology.network.nodes import MAX_LAYER_S, MAX_TOGETHER
@@ -104,7 +105,8 @@ def read_site(name: str, capabilities: Any, load: Any, weights: Any, *, trusted:
     drained, lossless = load.get("drained") is True, capabilities.get("encodes") is not True
     if weights is not None:
         given["disk"] = _disk(rows, read_disk(weights), shares_spares=load.get("spares") is True)
-    return Site(name, devices=devices, drained=drained, trusted=trusted, lossless=lossless, **given)
+    workers = read_workers(load.get("workers", ()))
+    return Site(name, devices=devices, drained=drained, trusted=trusted, lossless=lossless, workers=workers, **given)
 
 
 def with_listed(site: Site, weights: Any) -> Site:

@@ -20,11 +20,13 @@ from mesh.common.concurrency import first_of
 from mesh.common.memo import LastResult
 from mesh.daemon.host.weights.holdings import HELD
 from mesh.daemon.jobs.ids import job_of_ring
+from mesh.daemon.jobs.inventory import read_workers
 from mesh.daemon.jobs.memory import LOWEST, Claim
 from mesh.daemon.jobs.peers import PeerCalls, ProgressListener
 from mesh.daemon.jobs.sleepers import NoSleepers, SleepingSites
 from mesh.daemon.network.calls import RemotePeer
 from mesh.daemon.network.device_entries import cpu_makes
+from mesh.daemon.network.loads import LOAD, Loads
 from mesh.daemon.network.nat.paths import (
     PATHS,
     PairPath,
@@ -38,7 +40,7 @@ from mesh.daemon.network.nat.paths import (
 from mesh.daemon.network.pairs import links_between, transport_of
 from mesh.daemon.network.path_notes import path_notes
 from mesh.daemon.network.releases import incompatible_sites
-from mesh.daemon.network.site_entries import MALFORMED, as_mapping, read_site, read_sizes, with_listed
+from mesh.daemon.network.site_entries import MALFORMED, read_site, read_sizes, with_listed
 from mesh.daemon.owner.succession.claims import SUCCEEDED_S, Proves, between_owners, by_id, owned
 from mesh.errors import MeshError, ModelError, PeerBusy, PeerUnreachable
 from mesh.gossip.distances import COORDINATES, LINKS, read_coordinate
@@ -52,6 +54,7 @@ from topology.network.pair_report import NO_PATH, PairReport, pair_reports
 from topology.network.relays import relays
 from topology.replan.alike import borrow_calibrations
 from topology.snapshot import Link, Site, Snapshot
+from topology.workers import Worker
 
 logger = logging.getLogger(__name__)
 
@@ -61,6 +64,8 @@ RELAYS_S = 2.0
 APART_S = 600.0
 #: Frequent callers may use at most this share of the daemon's time: a snapshot of 64 sites takes 85 ms.
 LOOKING = 0.05
+#: But no snapshot is kept for longer. One that took longer to make has shared its core with other work.
+RECENT_S = 10.0
 #: How often at most to log problems with one site's entries.
 COMPLAINT_S = 60.0
 #: The timeout of the ping in `MeshView.hears`.
@@ -127,6 +132,7 @@ class MeshView:
         self.recognised: Callable[[Mapping[str, Any]], Mapping[str, Any]] = lambda entries: entries
         self.site = site
         self._gossip = gossip
+        self._loads = Loads(lambda site: gossip.entry(site, LOAD))
         self._local = local
         self._dial = dial
         self._cut = cut
@@ -170,8 +176,9 @@ class MeshView:
     def _sites(self) -> list[Site]:
         present = {member.site for member in self._gossip.members() if member.state in PRESENT} | {self.site}
         present -= self.incompatible().keys()
-        loads, weights = self._gossip.entries("load"), self.recognised(self._gossip.entries(HELD))
-        loads = {**loads, **{site: {"drained": True} for site in self.sleepers.asleep()}}
+        weights = self.recognised(self._gossip.entries(HELD))
+        loads = {site: self._loads.of(site) for site in present}
+        loads |= {site: {"drained": True} for site in self.sleepers.asleep()}
         self._site_readers = {name: self._site_readers.get(name) or LastResult(read_site) for name in present}
         sites = []
         capabilities = dict(self._gossip.entries("capabilities"))
@@ -248,7 +255,7 @@ class MeshView:
         if self._recent is None or now >= self._recent[0]:
             found = self.snapshot()
             took_s = self._clock() - now
-            self._recent = (now + max(RELAYS_S, took_s / LOOKING), found)
+            self._recent = (now + min(max(RELAYS_S, took_s / LOOKING), RECENT_S), found)
         return self._recent[1]
 
     def annotated(self, snapshot: Snapshot) -> Snapshot:
@@ -354,7 +361,7 @@ class MeshView:
         """The devices that are busy, as `site/device`. See `ClusterView.busy_devices`."""
         found: set[str] = set()
         for site in self.recent().sites:
-            listed = as_mapping(self._gossip.entry(site.name, "load")).get("busy")
+            listed = self._loads.of(site.name).get("busy")
             names = (each.name for each in site.devices if not isinstance(listed, list) or each.name in listed)
             found.update(f"{site.name}/{name}" for name in names)
         return frozenset(found)
@@ -414,23 +421,25 @@ class MeshView:
         None if the site does not publish it. See `ClusterView.lent_bytes`.
         """
         try:
-            return read_sizes(self._gossip.entry(site, "load")["lent"])
+            return read_sizes(self._loads.of(site)["lent"])
         except MALFORMED:
             return None
 
     def is_leaving(self, site: str) -> bool:
         """See `ClusterView.is_leaving`."""
-        load = as_mapping(self._gossip.entry(site, "load"))
+        load = self._loads.of(site)
         return load.get("drained") is True and load.get("stays") is not True
 
-    def has_workers(self, site: str, job: str) -> bool:
-        """See `ClusterView.has_workers`."""
-        hosted = as_mapping(self._gossip.entry(site, "load")).get("hosts")
-        return not isinstance(hosted, list) or job in hosted
+    def workers(self, site: str) -> tuple[Worker, ...]:
+        """See `ClusterView.workers`."""
+        try:
+            return read_workers(self._loads.of(site)["workers"]) if self.alive(site) else ()
+        except MALFORMED:
+            return ()
 
     def shares_spares(self, site: str) -> bool:
         """Whether a site sends, relays and receives spare copies now: see `topology.weights.rules`."""
-        return as_mapping(self._gossip.entry(site, "load")).get("spares") is True
+        return self._loads.of(site).get("spares") is True
 
     async def hears(self, site: str) -> bool:
         """Whether gossip considers the site alive and its peer answers a ping from here."""
@@ -515,6 +524,7 @@ class MeshView:
             if known is not None:
                 self._former.append((site, known))
             known = self._peers[site] = self._dial(site, address)
+            known.on_load = partial(self._loads.note_reply, site)
         self._close_former(lambda site, peer: not peer.busy)
         known.rtt_s = self.round_trip_s(site)
         return known

@@ -127,6 +127,7 @@ class PeerServicer:
             await context.send(peer_pb2.PrepareEvent(missing=str(missing)))
         else:
             event = peer_pb2.PrepareEvent(addresses=loaded.addresses, held=loaded.held, channels=loaded.channels)
+            event.load = self._service.load.packed
             await context.send(event)
 
     async def Publish(self, request: peer_pb2.PublishRequest, context: CallContext) -> peer_pb2.Published:
@@ -197,10 +198,10 @@ class PeerServicer:
         """Return a piece of an encrypted entry of this site's disk tier."""
         return identity_pb2.Packet(data=await self._service.read_prefix(request))
 
-    async def Release(self, request: peer_pb2.ReleaseRequest, context: CallContext) -> peer_pb2.Done:
-        """End the job's workers here."""
+    async def Release(self, request: peer_pb2.ReleaseRequest, context: CallContext) -> identity_pb2.Packet:
+        """Let a ring's workers here go, and return the site's load."""
         await self._service.release(request)
-        return peer_pb2.Done()
+        return identity_pb2.Packet(data=self._service.load.packed)
 
     async def Follow(self, request: peer_pb2.FollowRequest, context: CallContext) -> None:
         """Stream the record of one of this peer's jobs to a successor."""

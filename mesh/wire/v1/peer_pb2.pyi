@@ -591,6 +591,7 @@ class PrepareEvent(_message.Message):
     CHANNELS_FIELD_NUMBER: _builtins.int
     RECEIVING_FIELD_NUMBER: _builtins.int
     RATE_LIMITED_FIELD_NUMBER: _builtins.int
+    LOAD_FIELD_NUMBER: _builtins.int
     WAITING_FOR_MEMORY_FIELD_NUMBER: _builtins.int
     loaded_bytes: _builtins.int
     total_bytes: _builtins.int
@@ -602,6 +603,8 @@ class PrepareEvent(_message.Message):
     """the bytes are those that arrive from other sites or from the hub"""
     rate_limited: _builtins.bool
     """the receiving site waits for the hub's rate limit"""
+    load: _builtins.bytes
+    """on the last event: see mesh.daemon.network.loads"""
     waiting_for_memory: _builtins.bool
     """`total_bytes` are what other jobs still have to give back; 0 when they have"""
     @_builtins.property
@@ -628,11 +631,12 @@ class PrepareEvent(_message.Message):
         channels: _abc.Iterable[_builtins.bytes] | None = ...,
         receiving: _builtins.bool = ...,
         rate_limited: _builtins.bool = ...,
+        load: _builtins.bytes = ...,
         waiting_for_memory: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "channels", b"channels", "held", b"held", "loaded_bytes", b"loaded_bytes", "missing", b"missing", "rate_limited", b"rate_limited", "receiving", b"receiving", "total_bytes", b"total_bytes", "verifying", b"verifying", "waiting_for_memory", b"waiting_for_memory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "channels", b"channels", "held", b"held", "load", b"load", "loaded_bytes", b"loaded_bytes", "missing", b"missing", "rate_limited", b"rate_limited", "receiving", b"receiving", "total_bytes", b"total_bytes", "verifying", b"verifying", "waiting_for_memory", b"waiting_for_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1463,10 +1467,13 @@ class WorkerEvent(_message.Message):
     RECLAIM_FIELD_NUMBER: _builtins.int
     DIRECT_FIELD_NUMBER: _builtins.int
     DROP_PREFIXES_FIELD_NUMBER: _builtins.int
+    LOAD_FIELD_NUMBER: _builtins.int
     MORE_TOKENS_FIELD_NUMBER: _builtins.int
     device: _builtins.str
     drop_prefixes: _builtins.bool
     """of the peer itself: its operator has emptied the prefix cache"""
+    load: _builtins.bytes
+    """with the peer's own `alive`, whenever it has changed: see mesh.daemon.network.loads"""
     @_builtins.property
     def epoch(self) -> Global___Epoch: ...
     @_builtins.property
@@ -1510,11 +1517,12 @@ class WorkerEvent(_message.Message):
         reclaim: Global___ReclaimEvent | None = ...,
         direct: Global___DirectEvent | None = ...,
         drop_prefixes: _builtins.bool = ...,
+        load: _builtins.bytes = ...,
         more_tokens: _abc.Iterable[Global___TokenEvent] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "direct", b"direct", "drop_prefixes", b"drop_prefixes", "epoch", b"epoch", "event", b"event", "failure", b"failure", "holds", b"holds", "reclaim", b"reclaim", "report", b"report", "token", b"token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "device", b"device", "direct", b"direct", "drop_prefixes", b"drop_prefixes", "epoch", b"epoch", "event", b"event", "failure", b"failure", "holds", b"holds", "more_tokens", b"more_tokens", "reclaim", b"reclaim", "report", b"report", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "device", b"device", "direct", b"direct", "drop_prefixes", b"drop_prefixes", "epoch", b"epoch", "event", b"event", "failure", b"failure", "holds", b"holds", "load", b"load", "more_tokens", b"more_tokens", "reclaim", b"reclaim", "report", b"report", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["token", "failure", "alive", "report", "holds", "reclaim", "direct", "drop_prefixes"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015

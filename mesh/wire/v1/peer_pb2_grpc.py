@@ -6,7 +6,7 @@ import warnings
 from mesh.wire.v1 import identity_pb2 as mesh_dot_wire_dot_v1_dot_identity__pb2
 from mesh.wire.v1 import peer_pb2 as mesh_dot_wire_dot_v1_dot_peer__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -73,7 +73,7 @@ class PeerStub:
         self.Release = channel.unary_unary(
                 '/mesh.wire.v1.Peer/Release',
                 request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.ReleaseRequest.SerializeToString,
-                response_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.Done.FromString,
+                response_deserializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
                 _registered_method=True)
         self.Displace = channel.unary_unary(
                 '/mesh.wire.v1.Peer/Displace',
@@ -236,7 +236,7 @@ class PeerServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Release(self, request, context):
-        """end the job's workers on this peer, but for those to keep
+        """let the ring's workers there go, but for those to keep; answers the load
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -430,7 +430,7 @@ def add_PeerServicer_to_server(servicer, server):
             'Release': grpc.unary_unary_rpc_method_handler(
                     servicer.Release,
                     request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.ReleaseRequest.FromString,
-                    response_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.Done.SerializeToString,
+                    response_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.SerializeToString,
             ),
             'Displace': grpc.unary_unary_rpc_method_handler(
                     servicer.Displace,
@@ -753,7 +753,7 @@ class Peer:
             target,
             '/mesh.wire.v1.Peer/Release',
             mesh_dot_wire_dot_v1_dot_peer__pb2.ReleaseRequest.SerializeToString,
-            mesh_dot_wire_dot_v1_dot_peer__pb2.Done.FromString,
+            mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
             options,
             channel_credentials,
             insecure,

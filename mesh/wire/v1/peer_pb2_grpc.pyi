@@ -48,8 +48,8 @@ class PeerStub:
     """the rows that a stage has computed for `mesh verify`"""
     Ping: _grpc.UnaryUnaryMultiCallable[_peer_pb2.PingRequest, _peer_pb2.Done]
     """whether the peer still answers"""
-    Release: _grpc.UnaryUnaryMultiCallable[_peer_pb2.ReleaseRequest, _peer_pb2.Done]
-    """end the job's workers on this peer, but for those to keep"""
+    Release: _grpc.UnaryUnaryMultiCallable[_peer_pb2.ReleaseRequest, _identity_pb2.Packet]
+    """let the ring's workers there go, but for those to keep; answers the load"""
     Displace: _grpc.UnaryUnaryMultiCallable[_peer_pb2.DisplaceRequest, _peer_pb2.Done]
     """end a job owned there that has to give way; returns when it has"""
     ListPrefixes: _grpc.UnaryUnaryMultiCallable[_peer_pb2.PrefixFolders, _peer_pb2.PrefixFiles]
@@ -112,8 +112,8 @@ class PeerAsyncStub(PeerStub):
     """the rows that a stage has computed for `mesh verify`"""
     Ping: _aio.UnaryUnaryMultiCallable[_peer_pb2.PingRequest, _peer_pb2.Done]  # type: ignore[assignment]
     """whether the peer still answers"""
-    Release: _aio.UnaryUnaryMultiCallable[_peer_pb2.ReleaseRequest, _peer_pb2.Done]  # type: ignore[assignment]
-    """end the job's workers on this peer, but for those to keep"""
+    Release: _aio.UnaryUnaryMultiCallable[_peer_pb2.ReleaseRequest, _identity_pb2.Packet]  # type: ignore[assignment]
+    """let the ring's workers there go, but for those to keep; answers the load"""
     Displace: _aio.UnaryUnaryMultiCallable[_peer_pb2.DisplaceRequest, _peer_pb2.Done]  # type: ignore[assignment]
     """end a job owned there that has to give way; returns when it has"""
     ListPrefixes: _aio.UnaryUnaryMultiCallable[_peer_pb2.PrefixFolders, _peer_pb2.PrefixFiles]  # type: ignore[assignment]
@@ -221,8 +221,8 @@ class PeerServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _peer_pb2.ReleaseRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_peer_pb2.Done, _abc.Awaitable[_peer_pb2.Done]]:
-        """end the job's workers on this peer, but for those to keep"""
+    ) -> _typing.Union[_identity_pb2.Packet, _abc.Awaitable[_identity_pb2.Packet]]:
+        """let the ring's workers there go, but for those to keep; answers the load"""
 
     @_abc_1.abstractmethod
     def Displace(

@@ -6,7 +6,7 @@ import warnings
 from mesh.wire.v1 import mesh_pb2 as mesh_dot_wire_dot_v1_dot_mesh__pb2
 from mesh.wire.v1 import sharing_pb2 as mesh_dot_wire_dot_v1_dot_sharing__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

@@ -346,8 +346,8 @@ class World:
     def is_leaving(self, site):
         return False
 
-    def has_workers(self, site, job):
-        return True
+    def workers(self, site):
+        return ()
 
     def lent_bytes(self, site):
         return self.lent.get(site)

@@ -14,7 +14,7 @@ from typing import Final
 import trio
 
 from mesh.daemon.jobs.model import ModelInfo
-from mesh.daemon.jobs.peers import ClusterView
+from mesh.daemon.jobs.peers import ClusterView, has_workers
 from mesh.daemon.owner.dropped import dropped
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.capacity import AGAIN_S, LOOK_S, free_units, missing
@@ -157,14 +157,14 @@ class Revival:
 
     def _is_loaded(self, plan: Plan) -> bool:
         """Whether the workers of a plan's first ring have outlived this peer."""
-        return all(self._view.has_workers(shard.site, self._stored.id) for shard in plan.shards)
+        return all(has_workers(self._view, shard.site, self._stored.id) for shard in plan.shards)
 
     async def _wait_for_parking(self, job: str, former: Plan) -> None:
         """Wait while workers that have outlived this peer take the memory of their own plan, until hosts park them."""
         sites = set(map(site_of, former.needed_bytes))
         with trio.move_on_after(PARKING_S):
             while not fits(former, self._view.recent()) and any(  # noqa: ASYNC110 - the view has no events
-                self._view.alive(site) and self._view.has_workers(site, job) for site in sites
+                has_workers(self._view, site, job) for site in sites
             ):
                 await trio.sleep(LOOK_S / 2)
 

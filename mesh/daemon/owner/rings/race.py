@@ -19,7 +19,7 @@ import trio
 
 from mesh.common.concurrency import first_of
 from mesh.daemon.jobs.model import ModelInfo
-from mesh.daemon.jobs.peers import ClusterView
+from mesh.daemon.jobs.peers import ClusterView, has_workers
 from mesh.daemon.jobs.progress import LoadProgress, LoadStep
 from mesh.daemon.jobs.sleepers import Sleeper
 from mesh.daemon.owner.deployment.deploy import release
@@ -255,7 +255,7 @@ class Race:
             for stage in (home.stages if home is self._interrupted else self._ring.on_disk)
             if all(shard.site in away or (layers, shard) in present for layers, shard in _shards([stage]))
         ]
-        without = [site for site in home.sites if not self._view.has_workers(site, self._ring.id)]
+        without = [site for site in home.sites if not has_workers(self._view, site, self._ring.id)]
         return intact(replace(home, stages=tuple(kept)), without)
 
     def _survivors(self) -> list[Stage]:
