@@ -1,0 +1,66 @@
+"""Matches the stages of a plan with the workers that have their weights. Pure."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+
+from topology.model import ModelSpec
+from topology.plan import Plan, Shard, Stage, device_of
+from topology.workers import Worker, WorkerState
+
+#: By site, the workers that a ring may take over. They all run the ring's model.
+type Inventory = Mapping[str, Sequence[Worker]]
+
+
+def workers_of(plan: Plan) -> Inventory:
+    """What sites would report while a plan's first ring and its standbys run, without their memory.
+
+    It stands in wherever no host can be asked, as for a loss that has not happened.
+    """
+    standbys = (replace(plan.stages[each.stage], shards=(plan.held_by(each),)) for each in plan.standbys)
+    found = defaultdict(list)
+    for stage in (*plan.stages, *standbys):
+        for shard in stage.workers:
+            found[shard.site].append(_worker(plan.model, stage, shard))
+    return dict(found)
+
+
+def loaded_stages(model: ModelSpec, stages: Iterable[Stage], workers: Inventory) -> list[Stage]:
+    """Those `stages` whose workers are all there, each with the layers that these have: `loaded` of `time_to_serve`.
+
+    A worker counts on its device, whatever its slot. Of several, the one with the most of the stage's layers does.
+    """
+    found = []
+    for stage in stages:
+        first, *others = (_layers_at(model, stage, shard, workers) for shard in stage.workers)
+        if common := first.intersection(*others):
+            _, start, end = max((min(end, stage.end) - max(start, stage.start), start, end) for start, end in common)
+            found.append(replace(stage, start=start, end=end))
+    return found
+
+
+def layers_of(model: ModelSpec, worker: Worker) -> tuple[int, int]:
+    """A worker's layers `[start, end)`, as plans number them."""
+    return model.layers_between(0, worker.start), model.layers_between(0, worker.end)
+
+
+def _layers_at(model: ModelSpec, stage: Stage, shard: Shard, workers: Inventory) -> set[tuple[int, int]]:
+    """The layers of each worker that differs in nothing else from the one which a shard needs."""
+    wanted = _cuts(_worker(model, stage, shard))
+    return {layers_of(model, each) for each in workers.get(shard.site, ()) if _cuts(each) == wanted}
+
+
+def _cuts(worker: Worker) -> tuple[object, ...]:
+    return device_of(worker.device), worker.members, worker.held, worker.kv_heads, worker.columns, worker.heads
+
+
+def _worker(model: ModelSpec, stage: Stage, shard: Shard) -> Worker:
+    """The worker of a shard. That of a GPU group has the whole stage."""
+    start, end = model.file_layer(stage.start), model.file_layer(stage.end)
+    worker = Worker("", shard.device, WorkerState.READY, start=start, end=end, held=shard.held)
+    if not stage.is_group:
+        return replace(worker, kv_heads=shard.kv_heads, columns=shard.columns, heads=shard.heads)
+    worker = replace(worker, members=tuple(device_of(each.device) for each in stage.shards[1:]))
+    return replace(worker, kv_heads=(0, model.kv_heads), columns=(0, model.intermediate), heads=(0, model.heads))
