@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from topology.constraints import Constraints
@@ -12,6 +12,7 @@ from topology.model import ModelSpec
 from topology.network.network_model import NetworkModel, build_network_model
 from topology.network.trips import Trips
 from topology.plan import Plan, Stage, Standby
+from topology.replan.inventory import Inventory
 from topology.replan.keep import STAY, can_serve
 from topology.search.host_experts import with_host_experts
 from topology.search.replicas import ReplicaSet
@@ -62,6 +63,8 @@ class PlanRequest:
     is_spare: bool = False
     #: Whether `previous` has stopped serving, even if it has all its devices.
     is_down: bool = False
+    #: The workers whose weights cost nothing where they are.
+    workers: Inventory = field(default_factory=dict)
 
     @property
     def goal(self) -> str:

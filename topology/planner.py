@@ -37,6 +37,7 @@ from topology.network.network_model import build_network_model
 from topology.network.reach import reachable_sets
 from topology.plan import Plan, Replica
 from topology.recovery.spread import spread
+from topology.replan.inventory import Inventory, workers_of
 from topology.search.drafted import expected
 from topology.search.dtypes import allowed, nodes_of
 from topology.search.formats import check_backend, formats, roomiest, with_kv_cache
@@ -75,6 +76,7 @@ def partition(
     others: Sequence[RunningJob] = (),
     explain: bool = True,
     down: bool = False,
+    workers: Inventory | None = None,
 ) -> Plan:
     """Split a model over the devices of a mesh, so that it best meets the constraints.
 
@@ -110,6 +112,8 @@ def partition(
         explain: Whether a refusal says what is missing, which can take longer than the search.
         down: Whether `previous` has stopped serving, as after a worker's crash. Its users then wait for any transfer.
             You need not say so if the snapshot lacks one of its devices.
+        workers: By site, those of `Site.workers` that the ring may take over. Their weights cost nothing where they
+            are. By default all workers of `previous` count as loaded, and no others.
 
     Returns:
         The plan with its `stages`, its `predicted` speed, the reasons in `why`, and the jobs that it `displaces`.
@@ -137,7 +141,9 @@ def partition(
         evictable = sorted((job for job in running if job.priority < requested.priority), key=lambda job: job.priority)
     if weights not in WEIGHTS:
         raise ConstraintError(f"unknown weights {weights!r}: {nearest(str(weights), WEIGHTS, 'known')}")
-    search = _Search(model, strategy, origin, evictable, margin, streams, typical, idle, explain, down)
+    search = _Search(
+        model, strategy, origin, evictable, margin, streams, typical, idle, explain, down, previous, workers
+    )
     provision = Provision(search, model.name, requested, origin or "", weights, running, evictable, others)
     return provision.again(snapshot, previous, beside) if previous or beside else provision.first(snapshot)
 
@@ -156,6 +162,8 @@ class _Search:
     idle: bool
     explain: bool = True
     down: bool = False
+    previous: Plan | None = None
+    workers: Inventory | None = None
 
     def __call__(self, snapshot: Snapshot, asked: Constraints, previous: Plan | None, effort: Effort) -> Plan:
         """The best plan on a snapshot. Raises what `partition` does."""
@@ -167,6 +175,14 @@ class _Search:
         if plan.model.head is not None and head_obstacle(plan, asked):
             raise _no_plan(plan.model)
         return plan
+
+    def _workers(self, ring: Plan | None, effort: Effort) -> Inventory:
+        """The workers of a search that follows `ring`. Hosts cannot report those of a ring that is only imagined."""
+        if ring is None:
+            return self.workers or {}
+        is_own = self.previous is not None and ring.stages == self.previous.stages
+        is_real = effort is Effort.SPARE or (is_own and effort is not Effort.IN_PLACE)
+        return self.workers if is_real and self.workers is not None else workers_of(ring)
 
     def _place(
         self, mesh: Snapshot, variant: ModelSpec, wanted: Constraints, *, previous: Plan | None, effort: Effort
@@ -181,7 +197,7 @@ class _Search:
             request, typical=self.typical or request.typical, is_spare=effort in (Effort.SPARE, Effort.LIKE)
         )
         request = replace(request, is_idle=self.idle and previous is not None and effort is not Effort.IN_PLACE)
-        request = replace(request, is_down=self.down)
+        request = replace(request, is_down=self.down, workers=self._workers(previous, effort))
 
         # 2. Search the graph. Group near devices into stages, order the stages into the ring with the least latency,
         #    and split the layers by speed within memory. Keep the best ring, and add its standbys and replicas.

@@ -43,9 +43,11 @@ from topology.network.network_model import NetworkModel
 from topology.placement import may_run_head
 from topology.plan import Plan, Standby, device_of
 from topology.plan_request import PlanRequest, Solution
+from topology.replan.inventory import Inventory
 from topology.replan.keep import kept, steadiest, unchanged
+from topology.replan.loaded import LoadedWeights
 from topology.replan.nearby import WORK, around
-from topology.replan.prefer import already_there, has_cached_parts
+from topology.replan.prefer import already_loaded, already_there, has_cached_parts
 from topology.replan.standby import place
 from topology.replan.streams import shifted, streamed_value, substituted
 from topology.search import dtypes
@@ -411,7 +413,7 @@ def _single_ring(request: PlanRequest, search: SiteSearch, best: Candidate) -> S
     if previous is not None:
         remedies = _remedies(request, search, previous, best) if request.streams else [best]
         best = remedies[0]
-        alike = [*kept(search, previous, best, request.disks), *remedies[1:]]
+        alike = [*kept(search, previous, best, request.disks, request.workers), *remedies[1:]]
         if request.strategy == "pipeline":  # the previous plan may be of another strategy
             alike = [kept_ring for kept_ring in alike if all(len(stage.shards) == 1 for stage in kept_ring.stages)]
         chosen, extra = steadiest(
@@ -420,6 +422,7 @@ def _single_ring(request: PlanRequest, search: SiteSearch, best: Candidate) -> S
             alike,
             previous,
             request.disks,
+            workers=request.workers,
             stay=request.margin,
             streams=request.streams,
             is_serving=not request.keeps_users_waiting(search),
@@ -435,16 +438,23 @@ def _single_ring(request: PlanRequest, search: SiteSearch, best: Candidate) -> S
             if ring is not chosen:
                 chosen = ring
                 extra = ()
-    solution = _with_standbys(search, chosen, constraints)
+        if request.workers:
+            loaded = LoadedWeights(search.model, request.workers)
+            if (ring := already_loaded(search, chosen, request.disks, loaded)) is not chosen:
+                chosen = ring
+                extra = (f"workers have loaded {loaded.kept_share(ring.stages):.0%} of the layer weights already",)
+    solution = _with_standbys(search, chosen, constraints, request.workers)
     ring_reasons = extra
     if solution is None and previous is not None:
         # A running job goes on with fewer standbys rather than not at all.
         fewer = (replace(constraints, standbys=count) for count in range(constraints.standbys - 1, -1, -1))
-        solution = next(filter(None, (_with_standbys(search, chosen, requested) for requested in fewer)))
+        solution = next(
+            filter(None, (_with_standbys(search, chosen, requested, request.workers) for requested in fewer))
+        )
         extra += (f"{len(solution.standbys)} of {constraints.standbys} standbys are left",)
     if solution is None:
         rest = (candidate for candidate in archive.best if candidate.identity != chosen.identity)
-        solution = next(_completed(search, rest, constraints), None)
+        solution = next(_completed(search, rest, constraints, request.workers), None)
         extra += ("a better plan would leave no room for the standbys",)
     if solution is None:
         return None
@@ -488,7 +498,7 @@ def with_quickest_ring(request: PlanRequest, solution: Solution) -> Solution:
 
     def is_allowed(other: Candidate) -> bool:
         may_draft = model.head is None or may_run_head(len(other.fits), wanted)
-        return may_draft and search.may_be_best(other) and any(_completed(search, [other], wanted))
+        return may_draft and search.may_be_best(other) and any(_completed(search, [other], wanted, request.workers))
 
     if previous is None and model.has_drafter:
         # A ring that only adds devices has to gain more, which `lengthened` sees to.
@@ -504,7 +514,7 @@ def with_quickest_ring(request: PlanRequest, solution: Solution) -> Solution:
         ring = lengthened(search.assembler, ring, is_allowed)
     if ring is solution.chosen:
         return solution
-    (completed,) = _completed(search, [ring], wanted)
+    (completed,) = _completed(search, [ring], wanted, request.workers)
     extra = tuple(line for line in solution.extra if line not in solution.ring_reasons)
     return replace(
         solution, chosen=ring, standbys=completed.standbys, price_per_hour=completed.price_per_hour, extra=extra
@@ -515,22 +525,26 @@ def _devices(ring: Candidate) -> set[str]:
     return {node.key for fit in ring.fits for node in fit.nodes}
 
 
-def _completed(search: SiteSearch, rings: Iterable[Candidate], constraints: Constraints) -> Iterator[Solution]:
+def _completed(
+    search: SiteSearch, rings: Iterable[Candidate], constraints: Constraints, workers: Inventory
+) -> Iterator[Solution]:
     """The solutions of those rings that keep to `max_sites`, and leave room for their standbys."""
     for ring in rings:
         is_within = constraints.max_sites is None or len(ring.sites) <= constraints.max_sites
-        if is_within and (completed := _with_standbys(search, ring, constraints)) is not None:
+        if is_within and (completed := _with_standbys(search, ring, constraints, workers)) is not None:
             yield completed
 
 
-def _with_standbys(search: SiteSearch, chosen: Candidate, constraints: Constraints) -> Solution | None:
+def _with_standbys(
+    search: SiteSearch, chosen: Candidate, constraints: Constraints, workers: Inventory
+) -> Solution | None:
     """Complete a ring with its standbys. Returns None if they do not fit, or exceed the price limit."""
     standbys: tuple[Standby, ...] = ()
     price = chosen.price_per_hour
     if constraints.standbys:
         network = search.network
         taken = {node.key for fit in chosen.fits for node in fit.nodes}
-        placed = place(search.assembler, network, chosen, constraints.standbys, taken)
+        placed = place(search.assembler, network, chosen, constraints.standbys, taken, workers=workers)
         if placed is None:
             return None
         standbys = placed
@@ -594,7 +608,7 @@ def _with_rings(
     taken = {node.key for ring in replica_set.rings for fit in ring.fits for node in fit.nodes}
     standbys: tuple[Standby, ...] | None = ()
     if requested.standbys:
-        standbys = place(search.assembler, network, chosen, requested.standbys, taken)
+        standbys = place(search.assembler, network, chosen, requested.standbys, taken, workers=request.workers)
     if standbys is None:
         return None
     price = _price(network, taken | {standby.key for standby in standbys})

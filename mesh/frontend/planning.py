@@ -15,6 +15,7 @@ from topology.explain.eviction import RunningJob
 from topology.model import ModelSpec
 from topology.recovery.mirror_offer import MirrorOffer
 from topology.replan.alike import levelled
+from topology.replan.inventory import Inventory
 from topology.replan.measured import MeasuredRing, corrected
 
 
@@ -57,6 +58,7 @@ class MakePlan(_PlannerRequest[Plan]):
     explain: bool = True
     down: bool = False
     others: Sequence[RunningJob] = ()
+    workers: Inventory | None = None
 
     def run(self) -> Plan:
         """Search for the best plan. Raises TopologyError."""
@@ -81,6 +83,7 @@ class MakePlan(_PlannerRequest[Plan]):
             explain=self.explain,
             down=self.down,
             others=self.others,
+            workers=self.workers,
         )
 
 

@@ -32,7 +32,6 @@ def test_the_oracle_finds_nothing_new_when(seed):
 @pytest.mark.parametrize(
     ("seed", "way"),
     [
-        pytest.param(5603, "the workers that can stay", id="a dead GPU shifts its healthy neighbours"),
         pytest.param(2211, "the loaded ring", id="a move stops a healthy ring for a dead worker"),
     ],
 )

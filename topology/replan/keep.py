@@ -9,15 +9,18 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from topology.cost.stage import POLICIES, Fit, fit
+from topology.cost.stage import Fit, fit
 from topology.model import GGML, ModelSpec
 from topology.network.network_model import Group, Node
 from topology.plan import SLOT, Plan, Shard, Stage, Standby, device_of
 from topology.replan.cached import following
+from topology.replan.inventory import Inventory, loaded_stages, workers_of
 from topology.replan.loaded import LoadedWeights
+from topology.replan.reuse import LONG, assembled, loaded_rings, rearranged, refilled, usable_nodes
 from topology.replan.streams import streamed_value
 from topology.search.fold import halves
 from topology.search.rings.candidate import Candidate
@@ -49,46 +52,62 @@ _SPLITS: Final = 3
 #: Kept small because a user is waiting.
 _STAGES: Final = 600
 _MIN: Final = 8
-#: A ring with more stages than this is tried with only one sharding policy.
-LONG: Final = 32
 
 
-def kept(search: SiteSearch, previous: Plan, best: Candidate, disks: Disks) -> list[Candidate]:
-    """Candidates that keep the previous ring's order, or that follow the layers on the sites' disks, best first.
+def kept(search: SiteSearch, previous: Plan, best: Candidate, disks: Disks, workers: Inventory) -> list[Candidate]:
+    """Candidates that keep the previous ring's order, or follow the layers in `workers` or on disks, best first.
 
-    Lost stages are taken over by standbys, absorbed by the survivors, or replaced by devices of unused sites.
+    Lost stages are taken over by standbys, absorbed by the survivors, or replaced by free devices.
     """
     if not _same_shape(previous.model, search.model):
         return []
-    nodes = _nodes(search, previous)
+    nodes, loaded = _nodes(search, previous), LoadedWeights(search.model, workers)
     groups = [_surviving(nodes, stage.shards) for stage in previous.stages]
     spans = [stage.end - stage.start for stage in previous.stages]
-    found: list[Candidate | None] = []
+    found: list[Candidate] = []
     helped = _helped(nodes, previous)
     if all(helped):
-        found += _all(search, [group for group in helped if group], spans)
+        found += assembled(search, [group for group in helped if group], spans)
     if all(groups):
-        found += _all(search, [group for group in groups if group], spans)
+        found += assembled(search, [group for group in groups if group], spans)
     elif any(groups):
         maximum = max(_STAGES // len(groups), _MIN)
         survivors = [group for group in groups if group]
         capacity = search.assembler.capacities(survivors)
         stretched = itertools.islice(_stretched(groups, spans), maximum)
         for counts in dict.fromkeys(_within(each, capacity) for each in stretched):
-            found += _all(search, survivors, counts)
+            found += assembled(search, survivors, counts)
         filled = itertools.islice(_filled(search, groups, best, disks), maximum)
-        found += [c for choice in filled for c in _all(search, choice, spans)]
+        found += [c for choice in filled for c in assembled(search, choice, spans)]
+    if any(shard.key not in nodes for shard in previous.shards):
+        found += _with_free_devices(search, previous, nodes, loaded)
+    for others, counts in loaded_rings(search, loaded):
+        if (list(others), list(counts)) != (groups, spans):
+            found += assembled(search, others, counts)
+    found += rearranged(search, best, loaded)
     if len(groups) <= LONG and fetches_first(disks.transfer(best.stages).seconds):
         cached = list(following(search, [best], disks))
+        cached += [other for each in cached for other in rearranged(search, each, loaded)]
         most = max(len(best.sites), len(previous.sites))
         found += [each for each in cached if len(each.sites) <= most]
         # A further site has to earn its place.
-        least_s = min(disks.transfer(each.stages).seconds for each in (best, *found) if each)
+        least_s = min(disks.transfer(each.stages).seconds for each in (best, *found))
         found += [each for each in cached if is_much_sooner(disks.transfer(each.stages).seconds, least_s)]
-    found += [_with_running_shards(search, previous, nodes, each) for each in (best, *found) if each]
+    found += filter(None, [_with_running_shards(search, previous.stages, nodes, each) for each in (best, *found)])
     limit = search.constraints.max_sites
-    good = [c for c in found if c is not None and search.meets(c) and (limit is None or len(c.sites) <= limit)]
+    good = [c for c in found if search.meets(c) and (limit is None or len(c.sites) <= limit)]
     return sorted(good, key=lambda candidate: sort_key(candidate, search.goal))
+
+
+def _with_free_devices(
+    search: SiteSearch, previous: Plan, nodes: Mapping[str, Node], loaded: LoadedWeights
+) -> list[Candidate]:
+    """The previous ring with free devices in the places and ranks of its lost ones."""
+    if not (stages := refilled(previous.stages, nodes, loaded)):
+        return []
+    groups = [tuple(nodes[shard.key] for shard in stage.shards) for stage in stages]
+    found = assembled(search, groups, [stage.end - stage.start for stage in stages])
+    return [*found, *filter(None, (_with_running_shards(search, stages, nodes, each) for each in found))]
 
 
 def unchanged(search: SiteSearch, previous: Plan) -> list[Candidate]:
@@ -103,7 +122,7 @@ def unchanged(search: SiteSearch, previous: Plan) -> list[Candidate]:
     if any(len(stage.shards) > 1 and stage.rank0.backend == GGML for stage in previous.stages):
         return _with_held_shares(search, previous, nodes)
     groups = [group for stage in previous.stages if (group := _surviving(nodes, stage.shards))]
-    return [each for each in _all(search, groups, [stage.end - stage.start for stage in previous.stages]) if each]
+    return assembled(search, groups, [stage.end - stage.start for stage in previous.stages])
 
 
 def _with_held_shares(search: SiteSearch, previous: Plan, nodes: Mapping[str, Node]) -> list[Candidate]:
@@ -133,13 +152,13 @@ def _held_fit(search: SiteSearch, stage: Stage, nodes: Mapping[str, Node]) -> Fi
 
 
 def _with_running_shards(
-    search: SiteSearch, previous: Plan, nodes: Mapping[str, Node], candidate: Candidate
+    search: SiteSearch, stages: Sequence[Stage], nodes: Mapping[str, Node], candidate: Candidate
 ) -> Candidate | None:
     """Give the sharded stages that a candidate leaves in place their running ranks and shares; None if it leaves none.
 
     Ranks and shares follow measured speeds, whose least drift would reload healthy workers and lose their caches.
     """
-    sharded = (stage for stage in previous.stages if len(stage.shards) > 1)
+    sharded = (stage for stage in stages if len(stage.shards) > 1)
     running = {(each.start, each.end, frozenset(shard.key for shard in each.shards)): each for each in sharded}
     fits = []
     for own, count, end in zip(candidate.fits, candidate.counts, itertools.accumulate(candidate.counts), strict=True):
@@ -175,16 +194,18 @@ def steadiest(
     previous: Plan,
     disks: Disks,
     *,
+    workers: Inventory,
     stay: float = STAY,
     streams: int = 0,
     is_serving: bool,
     is_draining: bool = False,
 ) -> tuple[Candidate, tuple[str, ...]]:
-    """Choose the candidate that keeps the most weights in place among those nearly as good as `best`.
+    """Choose the candidate that keeps the most weights of the `workers` in place among those nearly as good as `best`.
 
     Also returns a sentence for the plan's reasons. A candidate's tolerance grows with the transfer that it saves
     (`topology.weights.rules`). One that keeps all surviving weights gets the larger tolerance `stay`, because leaving
-    it would lose the KV caches as well. A candidate whose weights arrive clearly sooner goes before all others.
+    it would lose the KV caches as well. A candidate whose weights arrive clearly sooner goes before all others. Of
+    those that keep as much, the one that is most like `previous` wins: its sites have its caches.
 
     A move for speed gives its ring's `streams`. Before a long transfer it takes a remedy at hand, if that gains enough.
     Nobody waits while the job `is_serving`. A ring that `is_draining` still has all its devices, and needs no stopgap.
@@ -192,26 +213,36 @@ def steadiest(
     objective = search.constraints.effective_objective
     value = partial(streamed_value, model=search.model, goal=search.goal, streams=streams)
     nearly = NEARLY_BEST if streams else TOLERANCE
-    loaded = LoadedWeights(search, previous)
-    present = set(_nodes(search, previous))
-    left = sum(size for key, size in loaded.bytes_by_device.items() if key in present)
-    estimate = partial(time_to_serve, disks, loaded=previous.stages)
-    moving_s = _moving_s(estimate(best.stages))
-    transfers_s = [(best, disks.transfer(best.stages).seconds)]
+    loaded = LoadedWeights(search.model, workers)
+    planned = LoadedWeights(search.model, workers_of(replace(previous, standbys=())))
+    left = loaded.kept_bytes(previous.stages, only=_nodes(search, previous))
+
+    def estimate(stages: Sequence[Stage]) -> Estimate:
+        return time_to_serve(disks, stages, loaded=loaded_stages(search.model, stages, workers))
+
+    near = [(best, estimate(best.stages))]
+    moving_s = _moving_s(near[0][1])
     for candidate in candidates:
         if value(candidate) > value(best) * (1 + max(stay, TOLERANCE) + tolerance(moving_s, is_serving=is_serving)):
             continue  # too slow, however many weights it keeps
         own = estimate(candidate.stages)
-        everything = loaded.kept_bytes(candidate) >= left * (1 - 1e-9) and previous.objective == objective
+        # A ring that serves has KV caches to lose, which other workers lack.
+        kept_bytes = (planned if is_serving else loaded).kept_bytes(candidate.stages)
+        everything = kept_bytes >= left * (1 - 1e-9) and previous.objective == objective
         margin = (stay if everything else nearly) + tolerance(moving_s - _moving_s(own), is_serving=is_serving)
         # A ring that moves anyway should suit many streams too, and those wait for its slowest stage.
         is_lopsided = is_serving and not everything and candidate.slowest_s > best.slowest_s * (1 + STAY + margin)
         if value(candidate) <= value(best) * (1 + margin) and not is_lopsided:
-            transfers_s.append((candidate, own.transfer.seconds))
-    least_s = min(seconds for _, seconds in transfers_s)
-    close = [candidate for candidate, seconds in transfers_s if not is_clearly_sooner(least_s, seconds)]
+            near.append((candidate, own))
+    least_s = min(own.transfer.seconds for _, own in near)
     running = _workers(previous.stages)
-    chosen = max(close, key=lambda c: (round(loaded.kept_bytes(c)), len(running & _workers(c.stages)), -close.index(c)))
+
+    def steadiness(ring: Candidate) -> tuple[float, ...]:
+        stages = ring.stages
+        shares = loaded.kept_share(stages), planned.kept_share(stages)
+        return *shares, len(running & _workers(stages)), -loaded.displaced(stages)
+
+    chosen = max(_in_time(near), key=steadiness)
     if streams and least_s > WAITING_HORIZON_S:
         present_value = min(map(value, unchanged(search, previous)), default=0.0)
         gaining = (ring for ring in candidates if value(ring) * (1 + stay + STAY) < present_value)
@@ -221,14 +252,25 @@ def steadiest(
         # A job that never moves would stay on a stopgap, so it takes none but the place where it has been.
         stopgaps = [each for each in candidates if search.constraints.rebalance or _is_in_place(each, previous)]
         chosen = _stopgap(chosen, stopgaps, estimate) or chosen
-    line = f"{loaded.kept_bytes(chosen) / loaded.whole_bytes:.0%} of the layer weights stay where they are"
+    line = f"{loaded.kept_share(chosen.stages):.0%} of the layer weights stay where they are"
     if chosen is not best:
         worse = max(value(chosen) / value(best) - 1, 0.0)
         line += (
-            f": the best plan is {worse:.1%} better but keeps {loaded.kept_bytes(best) / loaded.whole_bytes:.0%}, "
+            f": the best plan is {worse:.1%} better but keeps {loaded.kept_share(best.stages):.0%}, "
             f"it would have to move weights for {moving_s:.3g} s"
         )
     return chosen, (line,)
+
+
+def _in_time(rings: Sequence[tuple[Candidate, Estimate]]) -> list[Candidate]:
+    """The rings whose weights arrive about as soon as any, and those that make up for that by loading less."""
+    least_s = min(own.transfer.seconds for _, own in rings)
+
+    def is_late(own: Estimate) -> bool:
+        return is_clearly_sooner(least_s, own.transfer.seconds)
+
+    soonest_s = min(own.seconds for _, own in rings if not is_late(own))
+    return [ring for ring, own in rings if not is_late(own) or own.seconds <= soonest_s]
 
 
 def _is_in_place(candidate: Candidate, previous: Plan) -> bool:
@@ -283,7 +325,7 @@ def _helped(nodes: Mapping[str, Node], previous: Plan) -> list[Group | None]:
 
 def _nodes(search: SiteSearch, previous: Plan) -> dict[str, Node]:
     """Usable devices by `site/device`. A device that the previous plan uses twice is listed as two halves."""
-    nodes = {node.key: node for name in search.network.sites for node in search.network.nodes[name]}
+    nodes = usable_nodes(search)
     for shard in previous.shards:
         whole = nodes.get(f"{shard.site}/{device_of(shard.device)}")
         if whole is not None and shard.device != whole.name:
@@ -303,19 +345,6 @@ def _same_shape(old: ModelSpec, new: ModelSpec) -> bool:
         new.intermediate,
         new.dtype,
     )
-
-
-def _all(search: SiteSearch, groups: Sequence[Group], counts: Sequence[int]) -> list[Candidate | None]:
-    """Build a candidate plan from these groups and layer counts with each policy of splitting a stage's work.
-
-    A long ring stops at the first policy that works, because a user is waiting.
-    """
-    found = []
-    for policy in POLICIES:
-        found.append(search.assembler.ordered(groups, policy, counts=counts))
-        if len(groups) > LONG and found[-1] is not None:
-            break
-    return found
 
 
 def _stretched(groups: Sequence[Group | None], spans: Sequence[int]) -> Iterator[list[int]]:

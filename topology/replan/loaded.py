@@ -1,64 +1,80 @@
-"""Compares a running plan's loaded weights with a candidate, to find what the candidate reuses."""
+"""Compares the weights that workers have loaded with a candidate, to find what the candidate reuses."""
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import NamedTuple
+
 from topology.cost.weights import Spans, attention_bytes, common_spans, mlp_bytes
-from topology.plan import Plan
-from topology.search.rings.candidate import Candidate
-from topology.search.site_search import SiteSearch
+from topology.model import ModelSpec
+from topology.plan import Shard, Stage, device_of
+from topology.replan.inventory import Inventory, layers_of
+
+
+class Part(NamedTuple):
+    """What one device holds of a worker's weights."""
+
+    start: int
+    end: int
+    held: str
+    #: The worker's KV heads, query heads and columns.
+    spans: Spans
+    #: For a GPU group, whose one worker shares with no other: its devices (`site/device`), and the rank of this one.
+    group: tuple[str, ...] = ()
+    rank: int = 0
 
 
 class LoadedWeights:
-    """The layer weights that a running plan has loaded, without embedding and LM head. Caches its results."""
+    """The layer weights that some workers have loaded, without embedding and LM head."""
 
-    def __init__(self, search: SiteSearch, previous: Plan) -> None:
-        model = previous.model
-        self._search = search
-        self._head_bytes, self._kv_bytes = attention_bytes(model, 0, 1), attention_bytes(model, 1, 0)
-        self._column_bytes = mlp_bytes(model, model.intermediate) / model.intermediate
-        self.whole_bytes = model.layers * self._layer(((0, model.kv_heads), (0, model.heads), (0, model.intermediate)))
-        #: By `site/device`: layers, KV heads, query heads and columns, of shards and of standbys.
-        self._spans: dict[str, tuple[tuple[int, int], Spans]] = {}
-        #: By `site/device`: the weights' format, and the size of the GPU group, whose one worker shares with no other.
-        self._held_as: dict[str, tuple[str, int]] = {}
-        self.bytes_by_device: dict[str, float] = {}
-        for stage in previous.stages:
-            for shard in stage.shards:
-                spans = shard.spans(model)
-                self._spans[shard.key] = (stage.start, stage.end), spans
-                self._held_as[shard.key] = shard.held, shard.group_size
-                layer = self._layer(spans)
-                self.bytes_by_device[shard.key] = (stage.end - stage.start) * layer
-        for standby in previous.standbys:
-            stage, shard = previous.stages[standby.stage], previous.held_by(standby)
-            spans = shard.spans(model)
-            self._spans[standby.key] = (stage.start, stage.end), spans
-            self._held_as[standby.key] = shard.held, shard.group_size
-        self._kept: dict[tuple[object, ...], dict[str, float]] = {}
+    def __init__(self, model: ModelSpec, workers: Inventory) -> None:
+        self._model = model
+        column_bytes = mlp_bytes(model, model.intermediate) / model.intermediate
+        self._sizes = attention_bytes(model, 1, 0), attention_bytes(model, 0, 1), column_bytes
+        self._layer_bytes = self._bytes(((0, model.kv_heads), (0, model.heads), (0, model.intermediate)))
+        parts = defaultdict(list)
+        for site, worker in ((site, worker) for site, own in workers.items() for worker in own):
+            shard = Shard(site, worker.device, worker.kv_heads, worker.columns, (0, 0), 0, worker.held, worker.heads)
+            devices = tuple(f"{site}/{device}" for device in (device_of(worker.device), *worker.members))
+            part = Part(*layers_of(model, worker), worker.held, shard.spans(model), devices if worker.members else ())
+            for rank, device in enumerate(devices):
+                parts[device].append(part._replace(rank=rank))
+        #: By `site/device`, without the slot.
+        self.parts: Mapping[str, Sequence[Part]] = dict(parts)
 
-    def _layer(self, spans: Spans) -> float:
-        sizes = self._kv_bytes, self._head_bytes, self._column_bytes
-        return sum(size * max(stop - start, 0) for size, (start, stop) in zip(sizes, spans, strict=True))
-
-    def kept_by_device(self, candidate: Candidate) -> dict[str, float]:
-        """Weight bytes that the candidate would reuse in place, by `site/device`."""
-        known = self._kept.get(candidate.identity)
-        if known is not None:
-            return known
-        total: dict[str, float] = {}
-        start = 0
-        for each, layers in zip(candidate.fits, candidate.counts, strict=True):
-            for rank, node in enumerate(each.nodes):
-                if node.key in self._spans and self._held_as[node.key] == (node.dtype, each.group_size):
-                    (old_start, old_end), spans = self._spans[node.key]
-                    common = min(start + layers, old_end) - max(start, old_start)
-                    if common > 0:
-                        layer = self._layer(common_spans(each.spans(self._search.model, rank), spans))
-                        total[node.key] = common * layer
-            start += layers
-        self._kept[candidate.identity] = total
+    def kept_bytes(self, stages: Iterable[Stage], only: Collection[str] | None = None) -> float:
+        """The weight bytes that these stages would reuse in place, or `only` some of their shards (`site/device`)."""
+        total = 0.0
+        for stage in stages:
+            devices = tuple(device_of(shard.key) for shard in stage.shards)
+            for rank, device in enumerate(devices):
+                if device in self.parts and (only is None or stage.shards[rank].key in only):
+                    parts = (part for part in self.parts[device] if not part.group or part.group == devices)
+                    total += self.common_bytes(stage, rank, parts)
         return total
 
-    def kept_bytes(self, candidate: Candidate) -> float:
-        """The total weight bytes that the candidate would reuse in place."""
-        return sum(self.kept_by_device(candidate).values())
+    def kept_share(self, stages: Iterable[Stage]) -> float:
+        """The share of the model that a ring would reuse in place. At most 1, though shards may share KV heads."""
+        return min(1.0, round(self.kept_bytes(stages) / (self._model.layers * self._layer_bytes), 9))
+
+    def displaced(self, stages: Iterable[Stage]) -> int:
+        """How many shards would take a device whose workers have only other weights, such as a standby's."""
+        places = ((each, rank, device_of(shard.key)) for each in stages for rank, shard in enumerate(each.shards))
+        return sum(key in self.parts and not self.common_bytes(at, rank, self.parts[key]) for at, rank, key in places)
+
+    def common_bytes(self, stage: Stage, rank: int, parts: Iterable[Part]) -> float:
+        """The most bytes that one of these parts has of a stage's shard."""
+        shard, most = stage.shards[rank], 0.0
+        for part in parts:
+            layers = min(stage.end, part.end) - max(stage.start, part.start)
+            if layers <= 0 or (part.held, len(part.group)) != (shard.held, shard.group_size):
+                continue
+            if not part.group:
+                most = max(most, layers * self._bytes(common_spans(shard.spans(self._model), part.spans)))
+            elif part.rank == rank:
+                most = max(most, layers * self._layer_bytes / len(part.group))
+        return most
+
+    def _bytes(self, spans: Spans) -> float:
+        return sum(size * max(stop - start, 0) for size, (start, stop) in zip(self._sizes, spans, strict=True))

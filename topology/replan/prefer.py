@@ -8,13 +8,15 @@ from topology.cost.heads import whole_groups
 from topology.cost.weights import common_spans, spanned_bytes
 from topology.replan.cached import cached_layers, following
 from topology.replan.keep import STAY, TOLERANCE
+from topology.replan.loaded import LoadedWeights
+from topology.replan.reuse import assembled, loaded_rings, rearranged
 from topology.search.rings.candidate import Candidate
 from topology.search.rings.objective import FEW_SITES, is_dearer, value
 from topology.search.site_search import SiteSearch
 from topology.snapshot import Held, Snapshot
 from topology.units import format_duration
 from topology.weights.disks import Disks
-from topology.weights.rules import saves_transfer, tolerance
+from topology.weights.rules import is_clearly_sooner, saves_transfer, tolerance
 
 #: Plans within this share of the best count as equally good: the noise of calibration.
 AS_GOOD: Final = 0.02
@@ -69,6 +71,22 @@ def already_there(
     own, other = here / _needed(search, chosen), there / _needed(search, best)
     line = f"{own:.0%} of its weights lie there already, and {other:.0%} of those of the best plan"
     return chosen, (f"{line}, which is {worse:.1%} better",)
+
+
+def already_loaded(search: SiteSearch, chosen: Candidate, disks: Disks, loaded: LoadedWeights) -> Candidate:
+    """For a ring without a plan: the ring that needs the least loaded, and is at most `STAY` worse than `chosen`."""
+    rings = [ring for layout in loaded_rings(search, loaded) for ring in assembled(search, *layout)]
+    limit, chosen_s = search.constraints.max_sites, disks.transfer(chosen.stages).seconds
+    near = (
+        ring
+        for ring in (*rings, *rearranged(search, chosen, loaded))
+        if search.meets(ring)
+        and (limit is None or len(ring.sites) <= limit)
+        and (search.strategy != "pipeline" or ring.devices == len(ring.fits))
+        and value(ring, search.goal) <= value(chosen, search.goal) * (1 + STAY)
+        and not is_clearly_sooner(chosen_s, disks.transfer(ring.stages).seconds)
+    )
+    return max((chosen, *near), key=lambda ring: loaded.kept_share(ring.stages))
 
 
 def has_cached_parts(search: SiteSearch, disks: Disks) -> bool:

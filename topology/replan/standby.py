@@ -17,13 +17,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from topology.constraints import DEFAULT_CODE, REGION, SITE
 from topology.cost.stage import TOKEN_BYTES, Fit, fit
 from topology.network.network_model import NetworkModel, Node
 from topology.plan import Stage, Standby
+from topology.replan.inventory import Inventory
+from topology.replan.keep import TOLERANCE
+from topology.replan.loaded import LoadedWeights
 from topology.search.rings.assembler import Assembler
 from topology.search.rings.candidate import Candidate, shards_of
 
@@ -55,17 +58,24 @@ class _Option(NamedTuple):
 
     @property
     def cost_s(self) -> float:
-        """What the assignment minimises."""
+        """All of that together."""
         return self.slower_s + self.way_s + self.place_s
 
 
 def place(
-    assembler: Assembler, network: NetworkModel, ring: Candidate, count: int, taken: Collection[str]
+    assembler: Assembler,
+    network: NetworkModel,
+    ring: Candidate,
+    count: int,
+    taken: Collection[str],
+    *,
+    workers: Inventory,
 ) -> tuple[Standby, ...] | None:
     """Choose `count` standbys among the devices of `network` that are not `taken`; None if too few fit.
 
     The result is in shard order. `assembler` must be the one that built the ring. Each standby is at a site that the
-    trust constraints allow for its stage.
+    trust constraints allow for its stage. Among devices that are about as good, it stays with the one of the
+    `workers` that has its weights.
     """
     from scipy.optimize import linear_sum_assignment  # only plans with standbys wait for its import
 
@@ -78,13 +88,20 @@ def place(
     whole = [assembler.constraints.mirror or each.sharding is not None for each in ring.fits]
     shards.sort(key=lambda each: (whole[each.index] and each.rank > 0, -each.memory_bytes))
     free = [n for name in network.sites for n in network.nodes[name] if n.key not in taken]
+    loaded = LoadedWeights(assembler.model, workers)
+
+    def cost_s(option: _Option) -> float:
+        standby, stage = option.standby, ring.stages[option.standby.stage]
+        shard = standby.whole or replace(stage.shards[standby.rank], site=standby.site, device=standby.device)
+        return option.cost_s - TOLERANCE * ring.token_s * loaded.kept_share([replace(stage, shards=(shard,))])
+
     found: list[Standby] = []
     while len(found) < count:
         nodes = [node for node in free if node.key not in {each.key for each in found}]
         if not nodes:
             return None
         options = [each.options_on(nodes) for each in shards[: count - len(found)]]
-        cost = [[_IMPOSSIBLE_S if option is None else option.cost_s for option in row] for row in options]
+        cost = [[_IMPOSSIBLE_S if option is None else cost_s(option) for option in row] for row in options]
         pairs = zip(*linear_sum_assignment(cost), strict=True)
         matched = [option.standby for i, j in pairs if (option := options[i][j])]
         if not matched:

@@ -45,6 +45,7 @@ from topology import Constraints, Plan, Snapshot, TopologyError, TypicalRequest
 from topology.explain.eviction import RunningJob
 from topology.model import ModelSpec
 from topology.recovery.mirror_offer import MirrorOffer
+from topology.replan.inventory import Inventory
 from topology.replan.measured import MeasuredRing
 
 #: How many of a prompt's last tokens are context for detokenising the first new token. This exceeds the longest run of
@@ -129,6 +130,7 @@ class Helpers:
         explain: bool = True,
         down: bool = False,
         others: Sequence[RunningJob] = (),
+        workers: Inventory | None = None,
     ) -> Plan:
         """Run the planner (`topology.partition`) in a helper process. Raises TopologyError.
 
@@ -153,6 +155,7 @@ class Helpers:
             explain,
             down,
             others,
+            workers,
         )
         return await self._insist(request, TopologyError, f"the plan of {model.name} could not be computed")
 
