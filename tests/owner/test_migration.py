@@ -20,7 +20,9 @@ from mesh.daemon.owner.deployment.migration import (
     time_left_s,
 )
 from mesh.daemon.owner.job import OwnedJob
+from mesh.errors import PeerUnreachable, PlanError, WorkerError
 from mesh.version import THIS_RELEASE
+from mesh.wire.v1 import peer_pb2
 from tests.support.owner.coordinators import MEMORY, expected, request, running, tokens_of
 from tests.support.owner.plans import plan, shard
 from topology.model import DraftHeadSpec
@@ -106,7 +108,9 @@ async def test_no_step_is_taken_to_make_room_if_it_would_cost_caches(ready, monk
     now = plan((0, 2, shard("a")), (2, 5, shard("b")), (5, 6, shard("c")))
     after = plan((0, 3, shard("b")), (3, 6, shard("c")))
     with nullcontext() if len(ready) == 2 else pytest.raises(Direct):
-        step = await prepare_migration(SimpleNamespace(plan=now, addresses={}), after, None, in_steps=True, must=True)
+        step = await prepare_migration(
+            SimpleNamespace(plan=now, addresses={}), after, None, None, in_steps=True, must=True
+        )
         assert [span[:2] for span in spans(step.plan)] == [(0, 2), (2, 3), (3, 6)]
 
 
@@ -194,7 +198,7 @@ async def test_a_drain_in_steps_keeps_its_goal_while_that_can_be_reached(
 ):
     goals = []
 
-    async def in_two_steps(present, following, nursery, **_):
+    async def in_two_steps(present, following, *_, **__):
         goals.append(following)
         if len(goals) > 1:
             return Migration(following)
@@ -210,6 +214,78 @@ async def test_a_drain_in_steps_keeps_its_goal_while_that_can_be_reached(
         await trio.sleep(10)
         first, second = goals
         assert (second.sites != first.sites) == drained_too
+
+
+def drain_last_stage(world):
+    """Drain a site of the ring. Returns the ring's sites, and the peers of the others."""
+    sites = world.coordinator.job.plan.ring
+    world.drained.add(sites[-1])
+    return sites, [peer for name, peer in world.peers.items() if name not in sites]
+
+
+@pytest.mark.parametrize("step", ["connect", "ping"])
+async def test_a_ring_serves_on_if_its_new_worker_dies_before_the_switch(tmp_path, autojump_clock, step):
+    async with running(tmp_path, names=tuple("abcd")) as world:
+        job, epochs_at_death = world.coordinator.job, []
+        await job.wait_ready()
+        sites, (spare,) = drain_last_stage(world)
+        usual = getattr(spare, step)
+
+        async def die_once(*arguments):
+            await usual(*arguments)
+            if not epochs_at_death:
+                epochs_at_death.append(job.counter)
+                spare.workers.clear()
+
+        setattr(spare, step, die_once)
+        assert (await tokens_of(world, request(200)))[0] == expected(200)
+        assert (epochs_at_death, spare.prepared) == ([1], [1, 1, 2])
+        assert (sites[-1] in job.plan.sites, job.counter, job.recovery_log.losses) == (False, 2, 0)
+
+
+async def test_the_death_of_a_new_worker_at_a_site_of_the_ring_is_no_loss(tmp_path, autojump_clock):
+    async with running(tmp_path, names=tuple("abcd")) as world:
+        job = world.coordinator.job
+        await job.wait_ready()
+        failure = peer_pb2.FailureEvent(reason="the worker was killed", fatal=True)
+        event = peer_pb2.WorkerEvent(device="cpu0#1", epoch=world.epoch(job), failure=failure)
+        world.peers[job.plan.ring[0]].report(event)
+        await trio.sleep(5)
+        assert job.counter == 1
+
+
+@pytest.mark.parametrize("error", [WorkerError("it has crashed"), PlanError("another job has taken the memory")])
+async def test_a_drain_turns_to_another_device_if_its_new_worker_keeps_failing(tmp_path, autojump_clock, error):
+    async with running(tmp_path, names=tuple("abcde")) as world:
+        job = world.coordinator.job
+        await job.wait_ready()
+        _, (failing, sound) = drain_last_stage(world)
+        failing.prepare_error, world.bandwidths[sound.site] = error, 1e8
+        await trio.sleep(20)
+        assert (sound.site in job.plan.sites, job.counter, job.recovery_log.losses) == (True, 2, 0)
+
+
+async def test_a_ring_does_not_stop_for_a_new_site_that_has_fallen_silent(tmp_path, autojump_clock):
+    async with running(tmp_path, names=tuple("abcd")) as world:
+        job = world.coordinator.job
+        await job.wait_ready()
+        _, (spare,) = drain_last_stage(world)
+        spare.ping_errors = [PeerUnreachable("silent")] * 100
+        await trio.sleep(10)
+        assert (spare.prepared, job.counter) == ([1], 1)
+
+
+async def test_a_site_that_is_leaving_gets_away_without_its_new_worker(tmp_path, autojump_clock):
+    async with running(tmp_path, names=tuple("abcd")) as world:
+        job = world.coordinator.job
+        await job.wait_ready()
+        sites, (spare,) = drain_last_stage(world)
+        world.is_leaving, spare.prepare_error = world.drained.__contains__, WorkerError("it was killed")
+        while job.counter == 1:
+            await job.changed()
+        spare.prepare_error = None
+        await trio.sleep(5)
+        assert job.is_ready and sites[-1] not in job.plan.sites
 
 
 async def test_a_job_stays_while_there_is_no_other_place(tmp_path, autojump_clock):

@@ -130,17 +130,17 @@ CASES = {
     ),
     "a move goes on after the loss of a site that it leaves": (
         RingLoss("lost", A),
-        ended(lost_sites=A, preloaded=OTHER),
+        ended(lost_sites=A, target=OTHER),
         Recover(EpochSpec(OTHER, reuse_channels=True), "lost"),
     ),
     "a move goes on after the death of a worker that it leaves": (
         RingLoss("died", accused_worker="a/cpu0"),
-        ended(preloaded=OTHER),
+        ended(target=OTHER),
         Recover(EpochSpec(OTHER, reuse_channels=True), "died"),
     ),
     "a move is given up after the death of a worker that it keeps": (
         RingLoss("died", accused_worker="a/cpu0"),
-        ended(preloaded=PROMOTED),
+        ended(target=PROMOTED),
         Recover(EpochSpec(), "died"),
     ),
     "a path that fails leaves the plan as it is": (

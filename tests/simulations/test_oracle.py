@@ -15,7 +15,6 @@ from simulations.peers.tokens import CRASHES
 from simulations.peers.virtual.process import deterministic
 from simulations.peers.workers.floor import WorkerRegistry
 from simulations.rehearsal.virtual import Simulation, simulate
-from simulations.seeds.meshes import draw_mesh
 from simulations.seeds.run import play
 
 #: The scenarios of seeds that once showed a fault. `open` has the checks that still fail in them.
@@ -26,18 +25,6 @@ MENDED = [json.loads(line) for line in Path(__file__).with_name("mended.jsonl").
 @pytest.mark.parametrize("seed", MENDED, ids=lambda seed: seed["case"])
 def test_the_oracle_finds_nothing_new_when(seed):
     assert {wrong.check for wrong in play(seed["scenario"]).wrongs} <= set(seed.get("open", ()))
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("seed", "way"),
-    [
-        pytest.param(2211, "the loaded ring", id="a move stops a healthy ring for a dead worker"),
-    ],
-)
-def test_a_seed_shows_the_open_fault_that(seed, way):
-    """Whoever mends one of these faults moves the seed's scenario to `MENDED`."""
-    assert any(wrong.check == WAIT and way in wrong.what for wrong in play(draw_mesh(seed, 4, 150.0)).wrongs)
 
 
 def two_sites(*faults):

@@ -52,7 +52,7 @@ class EndedEpoch:
     #: How the epoch began, and the plan that it deployed.
     spec: EpochSpec
     plan: Plan
-    #: The plan as it was in the end, with the standbys that have not failed.
+    #: The plan as it was in the end, with the standbys that their sites report.
     final_plan: Plan
     #: The workers' last reports of their cached state, and the computed positions of the requests that decode.
     holdings: Holdings
@@ -72,8 +72,8 @@ class EndedEpoch:
     #: Whether the loss was a crash, and the plan without its suspect if it has repeated.
     crashed: bool = False
     fallback: Plan | None = None
-    #: See `LiveEpoch.preloaded`.
-    preloaded: Plan | None = None
+    #: The plan of a move that was under way, if sites report all of its workers.
+    target: Plan | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,9 +180,8 @@ def _failover(loss: RingLoss, epoch: EndedEpoch) -> EpochSpec:
         plan = epoch.final_plan.promoted(epoch.lost_sites)
     elif loss.replaceable_worker:
         plan = epoch.final_plan.promoted({loss.replaceable_worker})
-    target = epoch.preloaded
+    target = epoch.target
     if plan is None and target is not None and epoch.lost_sites.isdisjoint(target.sites) and _escapes(target, loss):
-        # The planner would take the memory of its half-loaded workers for another job's.
         return EpochSpec(target.promoted(epoch.lost_sites), reuse_channels=True)
     return EpochSpec(
         plan,

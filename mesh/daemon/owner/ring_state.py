@@ -45,6 +45,14 @@ _STARTING = (JobState.PLANNING, JobState.FETCHING, JobState.LOADING)
 
 
 @dataclass(eq=False)
+class _Move:
+    """A move that a ring plans or makes, with the plan to move to if it has one."""
+
+    change: Change
+    target: Plan | None
+
+
+@dataclass(eq=False)
 class RingState(Lifecycle):
     """The owner's state of one ring of `job`. Its `plan` lists no replicas. Each change updates the job's status.
 
@@ -82,8 +90,7 @@ class RingState(Lifecycle):
     speed: RingSpeed = field(default_factory=RingSpeed, repr=False)
     standbys: StandbyState = field(default_factory=StandbyState)
     _background: list[LoadProgress] = field(default_factory=list, repr=False)
-    #: The moves that it plans or makes, each with the plan to move to if it has one.
-    _moves: list[tuple[Change, Plan | None]] = field(default_factory=list, repr=False)
+    _moves: list[_Move] = field(default_factory=list, repr=False)
     _parsed: tuple[Constraints, Mapping[str, object], Constraints] | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
@@ -158,7 +165,7 @@ class RingState(Lifecycle):
     @property
     def facts(self) -> RingFacts:
         """The ring as `mesh.daemon.owner.ranking` sees it."""
-        move = min((change for change, _ in self._moves), default=None)
+        move = min((each.change for each in self._moves), default=None)
         return RingFacts(self.id, self.is_ready, self.is_placed, self.is_scaled, self.intact_share, move)
 
     @property
@@ -169,13 +176,13 @@ class RingState(Lifecycle):
     @property
     def devices(self) -> frozenset[str]:
         """The devices (`site/device`) on which the ring computes or is about to, or else did last."""
-        plans = self.plan, self.next_plan, *(plan for _, plan in self._moves)
+        plans = self.plan, self.next_plan, *(move.target for move in self._moves)
         return frozenset(device_of(shard.key) for plan in plans if plan is not None for shard in plan.shards)
 
     @property
     def target(self) -> Plan | None:
         """The plan to which the ring is moving, whose workers may be loading already."""
-        return next((plan for _, plan in self._moves if plan is not None), None)
+        return next((move.target for move in self._moves if move.target is not None), None)
 
     def place(self, plan: Plan) -> None:
         """Give the ring the devices of `plan` for its next epoch."""
@@ -194,13 +201,18 @@ class RingState(Lifecycle):
     @contextmanager
     def moving(self, change: Change, target: Plan | None = None) -> Iterator[None]:
         """Count the ring as moving during the block, and keep its siblings off the devices of `target`."""
-        self._moves.append(move := (change, target))
+        self._moves.append(move := _Move(change, target))
         if target is not None:
             self.notify()  # its successors need to know
         try:
             yield
         finally:
-            self._moves = [other for other in self._moves if other is not move]
+            self._moves.remove(move)
+
+    def retarget(self, plan: Plan) -> None:
+        """Replace the `target` by the same plan with the names of the workers that load it."""
+        next(move for move in self._moves if move.target is not None).target = plan
+        self.notify()
 
     # ---------------------------------------------------------------- its epochs
 

@@ -27,6 +27,7 @@ from mesh.wire.v1 import peer_pb2
 from topology.model import ModelSpec
 from topology.network.eligible import SiteLabels
 from topology.snapshot import Device, Link, Site, Snapshot
+from topology.workers import Worker, WorkerState
 
 VOCABULARY = 128
 STEP_S = 0.05
@@ -55,6 +56,8 @@ class FakePeer:
         self.dead = False
         self.silent = False
         self.prepare_error = None
+        #: Its inventory, by ring and device.
+        self.workers: dict[tuple[str, str], Worker] = {}
         self.listeners: list[trio.MemorySendChannel] = []
         self.epochs: dict[trio.MemorySendChannel, peer_pb2.Epoch] = {}
         self.released: list[tuple[int, tuple[str, ...]]] = []
@@ -101,6 +104,9 @@ class FakePeer:
         self.prepared.append(request.epoch.counter)
         part = msgpack.unpackb(request.assignment)
         self.assigned.append((request.device, part["start"], part["end"]))
+        if not request.workload:
+            worker = Worker(request.job, request.device, WorkerState.READY, start=part["start"], end=part["end"])
+            self.workers[request.job, request.device] = worker
         return LoadedShard({"tcp": b"address"})
 
     async def connect(self, request):
@@ -150,6 +156,9 @@ class FakePeer:
     async def release(self, request):
         await self._answer()
         self.released.append((request.epoch.counter, tuple(request.keep)))
+        for ring, device in list(self.workers):
+            if ring == request.job and device not in request.keep:
+                del self.workers[ring, device]
 
     async def inherit(self, request):
         await self._answer()
@@ -206,6 +215,7 @@ class FakePeer:
 
     def kill(self):
         self.dead = True
+        self.workers.clear()
         for listener in self.listeners:
             listener.close()
         self.listeners.clear()
@@ -347,7 +357,7 @@ class World:
         return False
 
     def workers(self, site):
-        return ()
+        return tuple(self.peers[site].workers.values()) if self.alive(site) else ()
 
     def lent_bytes(self, site):
         return self.lent.get(site)

@@ -106,8 +106,6 @@ class LiveEpoch:
         now = trio.current_time()
         self.epoch = ring.epoch
         self.plan = plan
-        #: The plan whose workers load beside the ring, for a move.
-        self.preloaded: Plan | None = None
         #: When the ring began to serve; infinite until then.
         self.ready_at = math.inf
         #: What the workers have reported of their channels and caches, for a fast failover.
@@ -463,7 +461,7 @@ class LiveEpoch:
                 self.holdings.take(worker, event.holds)
             case "failure" if event.failure.request:
                 self.serving.fail(event.failure.request, f"{worker}: {event.failure.reason}")
-            case "failure" if not self._is_standby(worker):
+            case "failure" if self._is_in_ring(worker):
                 self._on_worker_failure(worker, event.failure)
 
     def _on_worker_failure(self, worker: str, failure: peer_pb2.FailureEvent) -> None:
@@ -500,9 +498,9 @@ class LiveEpoch:
         plan_with_spares = self.ring.standbys.with_mirrors(self.ring.standbys.without_failed(self.plan), ready=True)
         return sites if are_covered and plan_with_spares.promoted(sites) is not None else set()
 
-    def _is_standby(self, worker: str) -> bool:
-        """Whether the worker is only a standby, whose failure is no loss."""
-        return any(standby.key == worker for standby in self.plan.standbys)
+    def _is_in_ring(self, worker: str) -> bool:
+        """Whether the ring needs the worker. The failure of a standby, or of a move's new worker, is no loss."""
+        return any(shard.key == worker for shard in self.plan.workers)
 
     async def _monitor(self, nursery: trio.Nursery) -> None:
         """Ping silent sites, suspect silent workers, and suspect the ring if live requests make no progress."""

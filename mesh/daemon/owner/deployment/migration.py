@@ -3,7 +3,8 @@
 The next plan's new layers are loaded while the ring serves: by its own workers if they keep their current layers
 (`mesh.daemon.owner.deployment.layer_migration`), else by standbys (`mesh.daemon.owner.deployment.standbys`). The new
 layers mirror the ring until their KV caches are filled, and the next ring's channels are opened. Only then does the
-epoch end. So requests wait only for the owner's calls and for their last positions to be computed.
+epoch end. So requests wait only for the owner's calls and for their last positions to be computed. If a new worker is
+lost before that, the ring serves on (`mesh.daemon.owner.deployment.readiness`).
 
 A new stage takes its inputs from the stage of the ring that ends where it begins, or else from the new stage before it.
 Some stages cannot catch up, for example without the memory to load beside the ring. The ring then finishes its answers
@@ -30,9 +31,10 @@ from mesh.daemon.owner.deployment.deploy import ShardChannel, shard_channels
 from mesh.daemon.owner.deployment.intermediate_plans import memory_freeing_step, partial_step
 from mesh.daemon.owner.deployment.layer_migration import inputs, migrate_layers, needs_inputs, tapped
 from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
+from mesh.daemon.owner.deployment.readiness import LOOK_S, NewWorkers, is_urgent, with_reported_standbys
 from mesh.daemon.owner.deployment.standbys import Addresses, Standbys, spare
 from mesh.daemon.owner.requests.request import Request
-from mesh.errors import MeshError, WorkerError
+from mesh.errors import MeshError
 from mesh.protocol.assignment import assignments
 from mesh.protocol.stage_changes import extends, lacking
 from topology import Plan
@@ -42,8 +44,6 @@ from topology.weights.rules import crawls
 
 logger = logging.getLogger(__name__)
 
-#: How often a ring that waits for a move checks whether one of its sites is about to leave.
-LOOK_S: Final = 0.25
 #: A ring does not wait for its answers if computing their texts again takes no longer than this.
 SHORT_PAUSE_S: Final = 1.0
 #: The longest that a ring waits for its answers before it moves.
@@ -60,17 +60,17 @@ class Migration(NamedTuple):
 async def prepare_migration(
     present: Standbys,
     following: Plan,
+    new: NewWorkers,
     nursery: trio.Nursery,
     *,
     in_steps: bool,
     must: bool,
-    on_load: Callable[[Plan], None] = lambda plan: None,
 ) -> Migration:
     """Preload the new shards of `following`, which tasks in `nursery` keep alive, and let them catch up with the ring.
 
-    If a device lacks the memory for both its old and new layers, `in_steps` returns an intermediate plan. Otherwise
-    that device loads its layers at the switch. Unless the ring `must` move, it stays if a new device fails to load, or
-    a GPU group fails to start. `on_load` gets `following` with the names of the workers that are about to load it.
+    Their workers are added to `new`. The result is of no use if one of those is missing afterwards. If a device lacks
+    the memory for both its old and new layers, `in_steps` returns an intermediate plan. Otherwise that device loads its
+    layers at the switch. Only a ring that `must` move counts on the memory of jobs that it would evict.
     """
     plan = present.plan
     freeing = memory_freeing_step(plan, following) if in_steps else None
@@ -78,37 +78,38 @@ async def prepare_migration(
         freeing is not None and len(await migrate_layers(present, freeing, "room")) == 2
     ):  # the stage that gives layers, and the one that takes them
         return Migration(freeing)
-    late: list[str] = []
-    failed_groups: list[str] = []
-    addresses = dict(present.addresses)
-    migrated = await migrate_layers(present, following)
+    loaded: dict[str, Mapping[str, bytes]] = {}
+    migrated = new.migrated = await migrate_layers(present, following)
     beside_it = beside(following, plan, migrated)
     coming = present.of(beside_it)
-    on_load(beside_it)
+    present.ring.retarget(beside_it)
 
     async def load(standby: Standby) -> None:
         try:
-            addresses[standby.key] = cast(Mapping[str, bytes], await nursery.start(coming.hold, standby))
-        except (MeshError, trio.TooSlowError) as error:
+            loaded[standby.key] = cast(Mapping[str, bytes], await nursery.start(coming.preload, standby))
+        except MeshError as error:
             logger.info("%s is not loaded yet: %s", standby.key, error)
-            late.append(standby.key)
-            if isinstance(error, WorkerError) and beside_it.stages[standby.stage].is_group:
-                failed_groups.append(standby.key)
+            new.note_failure(standby.key, error, evicts=must and bool(following.displaces))
 
-    new = {shard.key for shard in _new(beside_it, plan)} - migrated
+    new.keys |= {shard.key for shard in _new(beside_it, plan)} - migrated
     async with trio.open_nursery() as loading:
         for number, stage in enumerate(beside_it.stages):
             for rank, shard in enumerate(stage.workers):
-                if shard.key in new:
+                if shard.key in new.keys:
                     loading.start_soon(load, Standby(shard.site, shard.device, number, rank, shard.memory_bytes))
-    if not must and (failed_groups or set(map(device_of, late)) - {device_of(shard.key) for shard in plan.shards}):
-        return Migration(plan)
-    caught_up = await _catch_up(present, coming, addresses, new.difference(late))
+    late, addresses = new.keys - loaded.keys(), {**present.addresses, **loaded}
     ready = [stage.rank0.key for stage in beside_it.stages if not any(shard.key in late for shard in stage.shards)]
     step = partial_step(plan, beside_it, ready) if late and in_steps else None
     here = dict(zip((s.key for s in beside_it.shards), following.shards, strict=True))
     step = step or _with_slots(beside_it, lambda shard: here[shard.key].device if shard.key in late else shard.device)
-    await _connect_ahead(present, step, addresses)
+    caught_up: set[str] = set()
+
+    async def connect() -> None:
+        caught_up.update(await _catch_up(present, coming, addresses, loaded))
+        await _connect_ahead(present, step, addresses)
+
+    if not new.missing():
+        await first_of(connect, new.wait_missing)
     return Migration(step, _cold(plan, step, migrated, caught_up))
 
 
@@ -190,18 +191,14 @@ async def _catch_up(present: Standbys, coming: Standbys, addresses: Addresses, l
     return caught_up
 
 
-def is_urgent(view: ClusterView, plan: Plan) -> bool:
-    """Whether a site of a ring is about to end its workers, whether or not the ring has moved."""
-    return any(map(view.is_leaving, plan.sites))
-
-
 def taken_over_by_mirrors(live: LiveEpoch, standbys: Collection[str] = ()) -> Plan | None:
     """A ring's plan once mirrors, or these `standbys`, have replaced its sites that are leaving.
 
     None unless they are ready for all.
     """
     state = live.ring.standbys
-    plan = state.without_failed(state.with_mirrors(live.plan, ready=True))
+    plan = with_reported_standbys(live.view, live.ring.id, state.with_mirrors(live.plan, ready=True))
+    plan = state.without_failed(plan)
     leaving = set(filter(live.view.is_leaving, {*plan.sites, *(each.site for each in plan.standbys)}))
     mirrors = state.ready if live.ring.wanted.mirror else {each.offer.standby.key for each in state.mirrors}
     if leaving.isdisjoint(plan.sites) or (promoted := plan.promoted(leaving)) is None:

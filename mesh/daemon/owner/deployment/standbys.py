@@ -109,6 +109,19 @@ class Standbys:
                         await trio.sleep(SOURCE_LOST_S)
                     self._on_event(event, standby)
 
+    async def preload(self, standby: Standby, *, task_status: trio.TaskStatus[Mapping[str, bytes]]) -> None:
+        """Load a worker for a move, and keep it alive even if its channels fail. Returns if its site is lost.
+
+        `task_status.started` gets its addresses. Raises MeshError only before that point.
+        """
+        request = peer_pb2.EventsRequest(job=self.ring.id, epoch=wire_epoch(self.ring.epoch))
+        async with self.view.peer(standby.site).events(request) as events:
+            task_status.started((await self._load(standby)).addresses)
+            with suppress(MeshError):
+                async for event in events:
+                    with suppress(WorkerError):  # the inventory tells whether it has died
+                        self._on_event(event, standby)
+
     def _on_event(self, event: peer_pb2.WorkerEvent, standby: Standby) -> bool:
         """Handle a worker's event, and return whether the standby sent it. Raises WorkerError if the standby has
         failed.
@@ -126,7 +139,7 @@ class Standbys:
         return True
 
     async def catch_up(self, standby: Standby) -> bool:
-        """Wait for a standby that `hold` keeps alive and that is being fed: see `_caught_up`. Raises MeshError."""
+        """Wait for a standby that `preload` keeps alive and that is being fed: see `_caught_up`. Raises MeshError."""
         request = peer_pb2.EventsRequest(job=self.ring.id, epoch=wire_epoch(self.ring.epoch))
         async with self.view.peer(standby.site).events(request) as events:
             return await self._caught_up(events, standby)

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -112,6 +113,9 @@ class Moves:
         #: The cause of a move that is to be planned again, and when.
         self._pending: tuple[Cause, float] | None = None
         self._backoff = Backoff(AGAIN_S, RECONSIDER_S)
+        #: How often each device has lost a move's new worker since the last move, and the time of the next attempt.
+        self._lost_on = Counter[str]()
+        self._retry, self._retry_at = Backoff(LOOK_S, RECONSIDER_S), 0.0
         self._losses_seen = 0
         self._epoch_seen = 0
         #: When gossip or the ring's frames last showed a lasting change.
@@ -141,8 +145,11 @@ class Moves:
             self._began_s = trio.current_time()
             self._seeks_free_at = self._began_s + STEADY_S
             self._compares_at = 0.0
-            if self.unfinished is not None and self.unfinished.how != DRAIN:
-                self._pending = self.unfinished, self._began_s
+            if self.unfinished is None:
+                self._lost_on.clear()
+                self._retry.reset()
+            elif self.unfinished.how != DRAIN:
+                self._pending = self.unfinished, max(self._began_s, self._retry_at)
             self.unfinished = None
         if requested.rebalance and ring.recovery_log.losses > self._losses_seen:
             self._losses_seen = ring.recovery_log.losses
@@ -161,6 +168,8 @@ class Moves:
             cause = self._cause(plan, requested)
             if not is_free and (cause is None or cause.change is Change.SPEED):
                 self._pending = self._pending if cause is None else (cause, 0.0)
+                continue
+            if cause is not None and cause.how == DRAIN and trio.current_time() < self._retry_at:
                 continue
             if cause is None:
                 if requested.rebalance and (alone := await self._faster_alone(info, plan)) is not None:
@@ -213,6 +222,19 @@ class Moves:
                 self._planning.drafts.look_again()
             if cause.how == CALIBRATION:
                 ring.amend_plan(plan.judged_as(following))
+
+    def note_lost(self, cause: Cause, workers: Collection[str]) -> None:
+        """Have a move tried again whose new `workers` were lost, and without a device on which that has repeated."""
+        self._lost_on.update(set(map(device_of, workers)))
+        self._retry_at = trio.current_time() + self._retry.next_s()
+        if cause.how != DRAIN:
+            self._pending = cause, self._retry_at
+
+    def _failing(self, plan: Plan) -> frozenset[str]:
+        """The devices outside a ring that have lost a move's new worker more than once, until `RECONSIDER_S` later."""
+        if trio.current_time() > self._retry_at + RECONSIDER_S:
+            return frozenset()
+        return frozenset(device for device, losses in self._lost_on.items() if losses > 1) - devices_of(plan)
 
     def _follow_passes(self) -> None:
         """Have the ring planned again if its passes differ much from the plan's predictions."""
@@ -284,7 +306,7 @@ class Moves:
             streams = planned_streams(plan.objective, pace, is_slow=bool(self._ring.speed.line))
             terms = MoveTerms(margin(pace), streams, idle=cause == _FREE)
         shunned = frozenset[str]().union(*self._shunned()).difference(plan.needed_bytes)
-        shunned |= set(map(device_of, self._ring.standbys.failed)) - devices_of(plan)
+        shunned |= (set(map(device_of, self._ring.standbys.failed)) - devices_of(plan)) | self._failing(plan)
         if cause.change is Change.SPEED:
             shunned |= self._held_for_siblings(cause) - devices_of(plan)
         elsewhere = partial(self._planning.elsewhere, info, must=False)
@@ -318,13 +340,17 @@ class Moves:
         If no other plan fits, or keeps the job's constraints, the quarantine of lost sites that answer again ends. In a
         rolling restart the previous site is such a site, whenever it has stopped before the ring had left it.
         """
+        elsewhere = partial(self._planning.elsewhere, info, must=True)
+        if failing := self._failing(plan):
+            with suppress(TopologyError):
+                return await elsewhere(shunned=failing)
         if quarantined := self._losses.sites(trio.current_time()):
             with suppress(TopologyError):
-                following = await self._planning.elsewhere(info, must=True)
+                following = await elsewhere()
                 if self._lacks(following) <= self._lacks(plan):
                     return following
             self._losses.pardon(await answering(self._view, quarantined))
-        return await self._planning.elsewhere(info, must=True)
+        return await elsewhere()
 
     def _way_back(self, plan: Plan) -> Plan | None:
         """The plan before the last move, if that move has lost its trial and the ring can still go back."""

@@ -6,13 +6,15 @@ On finding an improvement, it ends the epoch at a good moment with a `PathChange
 from __future__ import annotations
 
 import logging
+from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
 from itertools import combinations
-from typing import Final
+from typing import Final, NoReturn
 
 import trio
 
+from mesh.common.concurrency import first_of
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.owner.deployment.deploy import Deployment, release, release_unused
 from mesh.daemon.owner.deployment.detours import Detours, compare_transports, next_move
@@ -21,7 +23,6 @@ from mesh.daemon.owner.deployment.migration import (
     Migration,
     displaced_standbys,
     finish_answers,
-    is_urgent,
     prepare_migration,
     taken_over_by_mirrors,
 )
@@ -29,8 +30,10 @@ from mesh.daemon.owner.deployment.outcomes import (
     PathChange,
     PlanChange,
 )
+from mesh.daemon.owner.deployment.readiness import LOOK_S, NewWorkers, is_urgent
 from mesh.daemon.owner.deployment.routes import Routes
 from mesh.daemon.owner.deployment.standbys import Addresses, Standbys
+from mesh.daemon.owner.planning.capacity import answering
 from mesh.daemon.owner.planning.estimates import estimate
 from mesh.daemon.owner.planning.moves import DRAIN, Cause, Moves
 from mesh.daemon.owner.planning.planning import RingPlanner
@@ -91,35 +94,41 @@ class Maintenance:
                 nursery.start_soon(compare_transports, live.view, self._detours.paths)
                 if ring.counter > 1:
                     await _release_unused(live)  # before a migration loads anything that this would end
-                async with trio.open_nursery() as mirroring:
-                    mirroring.start_soon(_allow_mirrors, ring, spares)
-                    following, cause, is_loaded = await self._next_move(live, info)
-                    mirroring.cancel_scope.cancel()
-                with ring.moving(cause.change, following):
-                    if is_loaded or following == taken_over_by_mirrors(live):
-                        await _switch(live, following, cause)
-                    else:
-                        self._moves.unfinished = cause
-                        await spares.yield_to(following)
-                        await self._migrate(live, standbys, following, cause, nursery)
-                        self._moves.unfinished = None
+                while True:
+                    await self._try_move(live, standbys, spares, info)
             finally:
                 self.spares = None
 
-    async def _next_move(self, live: LiveEpoch, info: ModelInfo) -> tuple[Plan, Cause, bool]:
+    async def _try_move(self, live: LiveEpoch, standbys: Standbys, spares: Spares, info: ModelInfo) -> None:
+        """Wait for a reason to move, and move. Returns only if the ring serves on, because a new worker was lost."""
+        async with trio.open_nursery() as mirroring:
+            mirroring.start_soon(_allow_mirrors, live.ring, spares)
+            following, cause = await self._next_move(live, info)
+            mirroring.cancel_scope.cancel()
+        with live.ring.moving(cause.change, following):
+            await _switch_to_mirrors(live, cause)
+            self._moves.unfinished = cause
+            await spares.yield_to(following)
+            lost = await self._migrate(live, standbys, following, cause)
+        logger.warning(
+            "job %s stays for now although %s: it lacks %s", live.ring.id, cause.why, ", ".join(sorted(lost))
+        )
+        self._moves.note_lost(cause, lost)
+        spares.take_back()
+
+    async def _next_move(self, live: LiveEpoch, info: ModelInfo) -> tuple[Plan, Cause]:
         """Wait for a reason to migrate, and for the weights. A ring with replaced files stays, unless it is drained.
 
-        Returns the plan, its cause, and whether the ring's spares have loaded that plan already.
+        If spares are ready for the sites that leave, the ring switches to them instead.
         """
         while True:
             plan, cause = await self._moves.wait(info)
-            if (mirrored := taken_over_by_mirrors(live, _standbys_at_risk(live, plan))) is not None:
-                return mirrored, cause, True
+            await _switch_to_mirrors(live, cause, _standbys_at_risk(live, plan))
             with live.ring.moving(cause.change, plan):
                 if cause.how != DRAIN and not await self._context.control.can_reload():
                     await trio.sleep(STAY_S)
                 elif await self._moves.fetch(info, plan, cause):
-                    return plan, cause, False
+                    return plan, cause
 
     async def resize_caches(self, live: LiveEpoch) -> None:
         """Wait until the ring's KV caches should have another size, and then end the epoch, even if it is still
@@ -189,11 +198,10 @@ class Maintenance:
         await _wait_for_token(live)
         live.end(PathChange(move))
 
-    async def _migrate(
-        self, live: LiveEpoch, standbys: Standbys, following: Plan, cause: Cause, nursery: trio.Nursery
-    ) -> None:
-        """Migrate the ring off drained sites or to a better placement, and end the epoch once the new plan is
-        prepared.
+    async def _migrate(self, live: LiveEpoch, standbys: Standbys, following: Plan, cause: Cause) -> set[str]:
+        """Migrate the ring off drained sites or to a better placement, and end the epoch once the new plan is prepared.
+
+        Returns only if new workers are missing, and names them. The others are released then.
         """
         ring = live.ring
         must = cause.how == DRAIN
@@ -202,24 +210,28 @@ class Maintenance:
             # Live layer migration needs KV caches of the same size in both plans, and free memory for the layers.
             await finish_answers(live, Migration(smaller, frozenset(stage.rank0.key for stage in smaller.stages)))
             await _wait_for_token(live)
+            self._moves.unfinished = None
             live.end(PlanChange(shrunk() or live.plan))  # longer requests may have begun meanwhile
-            return
+            await trio.sleep_forever()
         logger.info("job %s migrates because %s", ring.id, cause.why)
         # Each step brings the ring closer to the target. After the last step, the rest loads while requests wait.
         steps = sum(each.failed == cause.why for each in ring.recovery_log.last)
         in_steps = must and steps < len(live.plan.stages)
-
-        def note_load(plan: Plan) -> None:
-            live.preloaded = plan
-
-        prepared = await prepare_migration(
-            standbys, following, nursery, in_steps=in_steps, must=must, on_load=note_load
-        )
-        await finish_answers(live, prepared)
-        # That may have taken minutes. Without one of its sites, the next epoch serves on and plans the move again.
-        plan = prepared.plan if all(map(live.view.alive, prepared.plan.sites)) else live.plan
-        # An intermediate plan has other layer ranges than both ends, and so other spare bytes.
-        await _switch(live, plan if plan.elastic is None else resized(plan, CacheSize.of(plan)), cause)
+        new = NewWorkers(live.view, ring.id, live.plan)
+        async with trio.open_nursery() as nursery:
+            prepared = await prepare_migration(standbys, following, new, nursery, in_steps=in_steps, must=must)
+            await first_of(partial(_wait_for_switch, live, prepared, new), new.wait_missing)
+            if not (lost := new.missing()):
+                self._moves.unfinished, plan = None, prepared.plan
+                # An intermediate plan has other layer ranges than both ends, and so other spare bytes.
+                await _switch(live, plan if plan.elastic is None else resized(plan, CacheSize.of(plan)), cause)
+            nursery.cancel_scope.cancel()
+        with trio.move_on_after(PING_DEADLINE_S):
+            await release(live.view, ring.target or following, live.plan, job=ring.id, epoch=live.epoch, lost=())
+        if new.migrated:  # only a new epoch makes a worker drop the layers that it has gained
+            await _wait_for_token(live)
+            live.end(PlanChange(live.plan))
+        return lost
 
 
 def _standbys_at_risk(live: LiveEpoch, following: Plan) -> list[str]:
@@ -231,14 +243,31 @@ def _standbys_at_risk(live: LiveEpoch, following: Plan) -> list[str]:
     return displaced if load_s > LEAVING_LOAD_S else []
 
 
-async def _switch(live: LiveEpoch, plan: Plan, cause: Cause) -> None:
-    """End an epoch just after a token, and record that as a move to `plan`."""
-    ring = live.ring
+async def _wait_for_switch(live: LiveEpoch, prepared: Migration, new: NewWorkers) -> None:
+    """Wait for the best moment to switch. The new workers' sites are asked, since a silent one reports no loss."""
+    await finish_answers(live, prepared)
+    while not is_urgent(live.view, live.plan) and await answering(live.view, new.sites) != new.sites:  # noqa: ASYNC110
+        await trio.sleep(LOOK_S)
     await _wait_for_token(live)
+
+
+async def _switch_to_mirrors(live: LiveEpoch, cause: Cause, standbys: Collection[str] = ()) -> None:
+    """Switch to the plan of `taken_over_by_mirrors`, just after a token. Returns if there is none by then."""
+    if taken_over_by_mirrors(live, standbys) is not None:
+        with live.ring.moving(cause.change):
+            await _wait_for_token(live)
+            if (plan := taken_over_by_mirrors(live, standbys)) is not None:
+                await _switch(live, plan, cause)
+
+
+async def _switch(live: LiveEpoch, plan: Plan, cause: Cause) -> NoReturn:
+    """End an epoch, record that as a move to `plan`, and wait for the cancellation that follows."""
+    ring = live.ring
     migration = Recovery(ring.counter + 1, cause.why, (), Detection(cause.how, ring.owner), is_move=True)
     ring.recovery_log.begin(live.plan, migration, trio.current_time())
     ring.vacated = devices_of(live.plan) - devices_of(plan), trio.current_time()
     live.end(PlanChange(plan))
+    await trio.sleep_forever()
 
 
 async def _allow_mirrors(ring: RingState, spares: Spares) -> None:

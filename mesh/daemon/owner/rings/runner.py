@@ -39,7 +39,6 @@ from mesh.daemon.owner.deployment.deploy import Deployment, EpochSpec, deploy, r
 from mesh.daemon.owner.deployment.detours import Detours
 from mesh.daemon.owner.deployment.eviction import FINISH_S, Eviction, evict_for, evict_when_idle
 from mesh.daemon.owner.deployment.live_epoch import PING_DEADLINE_S, LiveEpoch
-from mesh.daemon.owner.deployment.migration import displaced_standbys
 from mesh.daemon.owner.deployment.nearby_prefixes import NearbyPrefixes
 from mesh.daemon.owner.deployment.outcomes import (
     DeployFailure,
@@ -52,6 +51,7 @@ from mesh.daemon.owner.deployment.outcomes import (
     SiteAsleep,
     StaleHoldings,
 )
+from mesh.daemon.owner.deployment.readiness import loading_target, with_reported_standbys
 from mesh.daemon.owner.deployment.routes import Routes
 from mesh.daemon.owner.next_action import (
     EndedEpoch,
@@ -270,10 +270,10 @@ class RingRunner:
         detection = Detection("its record stopped", ring.owner, quiet_s)
         recovery = Recovery(epoch=ring.counter + 1, failed=loss.reason, lost=(owner,), noticed=detection)
         ring.recovery_log.begin(plan, recovery, trio.current_time())
-        kept = plan.promoted(loss.sites) if ring.is_placed else None
+        kept = with_reported_standbys(self._view, ring.id, plan).promoted(loss.sites) if ring.is_placed else None
         self._first_spec = EpochSpec(kept, reuse_channels=True)
         ring.is_failing_over = kept is not None
-        target, ring.next_plan = ring.next_plan, None
+        target, ring.next_plan = loading_target(self._view, ring.id, ring.next_plan), None
         if kept is None and target is not None and loss.sites.isdisjoint(target.sites):
             self.begin_with(target)
         elif kept is None:
@@ -373,11 +373,10 @@ class RingRunner:
                 )
                 self.ring.recovery_log.begin(plan, recovery, trio.current_time())
                 outcome = replace(outcome, is_external=await self._is_external(live, outcome))
-            # The mirrors count as ready only until the cancellation below.
+            # The mirrors count as ready, and a move has its target, only until the cancellation below.
             final_plan = self.ring.standbys.with_mirrors(self.ring.plan or plan, ready=True)
-            if live.preloaded is not None:  # the move has ended the standbys that were in its way
-                gone = displaced_standbys(final_plan, live.preloaded)
-                final_plan = replace(final_plan, standbys=tuple(s for s in final_plan.standbys if s not in gone))
+            final_plan = with_reported_standbys(self._view, self.ring.id, final_plan)
+            target = loading_target(self._view, self.ring.id, self.ring.target)
             self._live = None
             nursery.cancel_scope.cancel()
         if isinstance(outcome, PlannedEnd):
@@ -404,7 +403,7 @@ class RingRunner:
             verdict=verdict,
             crashed=crash is not None,
             fallback=fallback,
-            preloaded=live.preloaded,
+            target=target,
         )
         return next_action(outcome, ended)
 

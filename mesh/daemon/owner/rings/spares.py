@@ -80,7 +80,7 @@ class Spares:
         self._context.control.reconcile()
 
     async def yield_to(self, following: Plan) -> None:
-        """End, for the rest of the epoch, the spares that are in the way of a migration to `following`.
+        """End the spares that are in the way of a migration to `following`, until `take_back`.
 
         Those are all automatic mirrors, and the standbys whose worker gets other layers: it holds one part at a time.
         """
@@ -91,6 +91,11 @@ class Spares:
             ended.append(standby)
         for standby in ended:
             await self._release(standby)
+
+    def take_back(self) -> None:
+        """Let the standbys that have yielded start again, because the migration was given up."""
+        self._following = None
+        self._context.control.reconcile()
 
     def _displaced(self) -> list[Standby]:
         return [] if self._following is None else displaced_standbys(self._live.plan, self._following)

@@ -1,0 +1,96 @@
+"""Whether hosts report the workers that a ring is about to rely on: those of a move, and its standbys.
+
+A serving ring stops only for a plan whose new workers are all reported ready. `NewWorkers` has the two exceptions.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+import trio
+
+from mesh.daemon.jobs.peers import ClusterView
+from mesh.errors import MeshError, PlanError
+from topology.plan import Plan, Standby, device_of
+from topology.survival.losses import site_of
+from topology.workers import Worker, WorkerState
+
+#: How often a ring that waits for a move looks at its sites and its new workers.
+LOOK_S: Final = 0.25
+
+
+@dataclass
+class NewWorkers:
+    """The workers (`site/device`) that load beside the ring of `present`, for a move. The ring does not wait for:
+
+    - a worker whose memory only the switch frees. It loads afterwards.
+    - any worker at a live site, while a site of the ring is leaving. There is no time for a second attempt.
+    """
+
+    view: ClusterView
+    ring: str
+    present: Plan
+    keys: set[str] = field(default_factory=set)
+    #: Those that load only after the switch.
+    late: set[str] = field(default_factory=set)
+    #: The ring's own workers that have loaded their next layers instead.
+    migrated: frozenset[str] = frozenset()
+
+    def note_failure(self, key: str, error: MeshError, *, evicts: bool) -> None:
+        """Record why a worker has not loaded, for a plan that `evicts` other jobs at the switch or does not."""
+        lacks_memory = isinstance(error, PlanError) or "out of memory" in str(error)
+        if lacks_memory and (evicts or device_of(key) in self.present.needed_bytes):
+            self.late.add(key)
+
+    @property
+    def sites(self) -> set[str]:
+        """The sites of these workers."""
+        return set(map(site_of, self.keys))
+
+    def missing(self) -> set[str]:
+        """The workers without which the ring must not switch."""
+        gone = {key for key in self.keys if not self.view.alive(site_of(key))}
+        if is_urgent(self.view, self.present):
+            return gone
+        found = reported(self.view, self.ring, self.sites)
+        return gone | (self.keys - self.late - {key for key, each in found.items() if each.state is WorkerState.READY})
+
+    async def wait_missing(self) -> None:
+        """Wait until a worker is `missing`. The caller sets the timeout."""
+        while not self.missing():  # noqa: ASYNC110 - the view has no event for it
+            await trio.sleep(LOOK_S)
+
+
+def is_urgent(view: ClusterView, plan: Plan) -> bool:
+    """Whether a site of a ring is about to end its workers, whether or not the ring has moved."""
+    return any(map(view.is_leaving, plan.sites))
+
+
+def reported(view: ClusterView, ring: str, sites: set[str]) -> dict[str, Worker]:
+    """The workers of a ring that these sites report, by `site/device`, without those that are ending."""
+    return {
+        f"{site}/{worker.device}": worker
+        for site in sorted(sites)
+        for worker in view.workers(site)
+        if worker.ring == ring and worker.state is not WorkerState.ENDING
+    }
+
+
+def with_reported_standbys(view: ClusterView, ring: str, plan: Plan) -> Plan:
+    """The plan without the standbys that their sites do not report with their layers: they would take nothing over."""
+    found = reported(view, ring, {each.site for each in plan.standbys})
+
+    def is_there(standby: Standby) -> bool:
+        worker, stage = found.get(standby.key), plan.stages[standby.stage]
+        layers = plan.model.file_layer(stage.start), plan.model.file_layer(stage.end)
+        return worker is not None and (worker.start, worker.end) == layers
+
+    return replace(plan, standbys=tuple(filter(is_there, plan.standbys)))
+
+
+def loading_target(view: ClusterView, ring: str, target: Plan | None) -> Plan | None:
+    """The `target` of a ring's move, if sites report a worker for each of its shards; else None."""
+    if target is None:
+        return None
+    return target if reported(view, ring, set(target.sites)).keys() >= {each.key for each in target.workers} else None
