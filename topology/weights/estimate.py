@@ -130,11 +130,6 @@ def predicted_prefill(plan: Plan, positions: int) -> Callable[[Stage], float]:
     return lambda stage: replay_s(plan, positions) / (longest + _FILL * (plan.model.layers - longest))
 
 
-def intact(plan: Plan, lost: Collection[str]) -> list[Stage]:
-    """The stages of a plan that have no shard at a `lost` site."""
-    return [stage for stage in plan.stages if not any(shard.site in lost for shard in stage.shards)]
-
-
 def _cuts(stage: Stage) -> list[tuple[object, ...]]:
     """What must stay the same in a stage for its workers to keep their KV caches, apart from its layers."""
     return [(each.key, each.held, each.group_size, each.kv_heads, each.columns, each.heads) for each in stage.shards]

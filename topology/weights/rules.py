@@ -35,7 +35,7 @@ Rules:
      replacement's remaining wait must be much shorter: two measurements of one line can differ by a third, so a
      smaller lead may be noise. Suppose that the replacement needs 100 s more. The job does not go back to a former plan
      that loads for 120 s from disk. It does go back to a former plan that needs 150 s with a transfer.
-   - A plan that lost a site while it loaded counts as a former plan too, since its workers may be ready by now.
+   - The job also plans again when a site returns with loaded workers that an earlier replacement has lost.
    - The job never goes back from a replacement that will serve within 1 s.
    - The job wakes the former plan's sleeping sites if that plan's wait, with the waking, is clearly shorter.
    - The job gives up the replacement for a third plan if that plan's wait is much shorter, and it drops no more of the

@@ -27,7 +27,7 @@ from mesh.protocol.job_states import TRANSITIONS, JobState
 from mesh.weights.locate import root_of, shown
 from mesh.wire.v1 import peer_pb2
 from topology.constraints import GOAL_KEYS, Constraints
-from topology.plan import FallbackMemory, Plan, Redundancy, Stage, device_of
+from topology.plan import FallbackMemory, Plan, Redundancy, device_of
 from topology.recovery.mirror_offer import PlacedMirror
 from topology.survival.rules import with_means
 
@@ -77,10 +77,8 @@ class RingState(Lifecycle):
     parked_plan: Plan | None = None
     #: The devices that its last move has left, and when. It may still move back to them.
     vacated: tuple[frozenset[str], float] = (frozenset(), 0.0)
-    #: The plan that has served last, here or at a former owner, or else the ring's first.
+    #: The plan to go back to when lost sites return: that which has served last, at any owner, or else the first.
     home: Plan | None = field(default=None, repr=False)
-    #: The stages that have served last, and so are on their sites' disks whatever gossip says.
-    on_disk: tuple[Stage, ...] = field(default=(), repr=False)
     #: The last epoch in which weights have arrived; 0 if none have.
     fetched_in: int = 0
     #: Whether a mirror or a successor is taking over, with the KV caches of the ring's requests.
@@ -244,11 +242,8 @@ class RingState(Lifecycle):
 
     def set_progress(self, progress: JobProgress) -> None:
         """Record how far the weights are fetched or loaded."""
-        if receiving := {each.site for each in progress.steps if each.step == "receiving" and each.done_bytes}:
+        if any(each.step == "receiving" and each.done_bytes for each in progress.steps):
             self.fetched_in = self.counter
-            stages = () if self.plan is None else self.plan.stages
-            lacking = [_weights_of(each) for each in stages if any(shard.site in receiving for shard in each.shards)]
-            self.on_disk = tuple(each for each in self.on_disk if _weights_of(each) not in lacking)
         super().set_progress(progress)
 
     @contextmanager
@@ -512,8 +507,3 @@ class RingSet(Lifecycle):
 def wire_epoch(epoch: tuple[int, str]) -> peer_pb2.Epoch:
     """The epoch as a protobuf message."""
     return peer_pb2.Epoch(counter=epoch[0], owner=epoch[1])
-
-
-def _weights_of(stage: Stage) -> tuple[int, int, set[str]]:
-    """A stage's layers and sites. Stages that differ only in their devices or KV caches read the same files."""
-    return stage.start, stage.end, {shard.site for shard in stage.shards}

@@ -15,13 +15,13 @@ import trio
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.sleepers import Sleeper, passed_over
 from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.planning.former import fits
 from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.daemon.owner.planning.trials import devices_of
 from mesh.daemon.owner.ranking import may_rent_to_restore
 from mesh.daemon.owner.ring_state import RingState
 from mesh.errors import MeshError, PlanError, WorkerError, is_without_source
 from topology import Plan, TopologyError
-from topology.explain.eviction import held_by
 from topology.snapshot import Pair, Snapshot
 from topology.units import format_bytes
 
@@ -186,20 +186,13 @@ async def await_rival_owner(ring: RingState, view: ClusterView) -> None:
 
 
 async def restored(ring: RingState, view: ClusterView, former: Plan) -> Plan | None:
-    """A ring's `former` plan, which its parked workers may still hold. None if its devices are gone or taken.
-
-    The planner cannot tell: right after an outage, gossip still shows the parked workers' memory as used.
-    """
+    """A ring's `former` plan, which its idle workers may still hold. None if its devices are gone or taken."""
     await await_rival_owner(ring, view)
     plan = replace(ring.standbys.without_mirrors(ring.standbys.without_failed(former)), displaces=())
     if devices_of(plan) & ring.job.devices_beside(ring, only_placed=True):
         return None
-    own = ring.id, ring.job.id
-    taken = held_by(other for name, (_, other) in view.running().items() if name not in own)
-    sites = (site for site in view.snapshot().sites if not site.drained)
-    sizes = {f"{site.name}/{each.name}": each.memory_bytes for site in sites for each in site.devices}
-    needed = replace(plan, standbys=()).needed_bytes
-    return plan if all(size + taken.get(key, 0) <= sizes.get(key, 0) for key, size in needed.items()) else None
+    down = {ring.id, *(other.id for other in ring.job.rings if not other.is_placed)}
+    return plan if fits(replace(plan, standbys=()), view.snapshot().without_workers(down)) else None
 
 
 def recovery_timeout_s(job: OwnedJob) -> float:

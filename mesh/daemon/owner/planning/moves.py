@@ -360,7 +360,7 @@ class Moves:
         if former is None or self._planning.sizing.is_outgrown(former):
             return None
         former = replace(former, displaces=())
-        snapshot = self._view.snapshot().without(self._losses.sites(now)).with_freed(plan.needed_bytes)
+        snapshot = self._view.snapshot().without(self._losses.sites(now)).without_workers({ring.id})
         if not still_fits(former, snapshot, ring.wanted) or devices_of(former) & ring.job.devices_beside(ring):
             return None
         return in_place(by_device(former), plan)
@@ -418,8 +418,7 @@ class Moves:
 
     def _is_current(self, following: Plan) -> bool:
         """Whether a plan still has its memory and holds the running requests, after a long transfer."""
-        assert self._ring.plan is not None, "a job that serves has a plan"
-        snapshot = self._view.snapshot().with_freed(self._ring.plan.needed_bytes)
+        snapshot = self._view.snapshot().without_workers({self._ring.id})
         return fits(following, snapshot) and not self._planning.sizing.is_outgrown(following)
 
     def _on_the_way(self, plan: Plan) -> Plan | None:

@@ -9,7 +9,7 @@ A rival that wins ends the replacement's epoch. The blocks that have arrived sta
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -19,7 +19,7 @@ import trio
 
 from mesh.common.concurrency import first_of
 from mesh.daemon.jobs.model import ModelInfo
-from mesh.daemon.jobs.peers import ClusterView, has_workers
+from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.progress import LoadProgress, LoadStep
 from mesh.daemon.jobs.sleepers import Sleeper
 from mesh.daemon.owner.deployment.deploy import release
@@ -36,16 +36,17 @@ from mesh.daemon.owner.planning.capacity import (
     free_units,
     restored,
 )
-from mesh.daemon.owner.planning.estimates import estimate, usable_sites
+from mesh.daemon.owner.planning.estimates import estimate, loaded_workers, usable_sites
 from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.daemon.owner.ring_state import RingState
 from mesh.errors import MeshError
 from topology.errors import TopologyError
 from topology.placement import placement
-from topology.plan import Plan, Shard, Stage
+from topology.plan import Plan, Stage, device_of
+from topology.replan.inventory import Inventory, loaded_stages
 from topology.snapshot import Snapshot
-from topology.weights.estimate import Estimate, intact
+from topology.weights.estimate import Estimate
 from topology.weights.rules import (
     USUAL_WAKE_S,
     fetches_first,
@@ -81,30 +82,21 @@ class Race:
         self._planning = planning
         self._losses = losses
         self._wake = wake
-        #: The last plan that has lost a site while it loaded. Its workers may go on loading there.
-        self._interrupted: Plan | None = None
-
-    def note_served(self, plan: Plan) -> None:
-        """Record the plan that serves, here or at a former owner."""
-        self._ring.home, self._ring.on_disk = plan, plan.stages
-        self._interrupted = None
-
-    def note_interrupted(self, plan: Plan) -> None:
-        """Record a plan that has lost a site while it loaded. It races the replacement like the former plan."""
-        self._interrupted = plan
 
     def keeps_workers(self, plan: Plan) -> bool:
         """Whether the former plan's workers stay at first: for a plan's transfer, or for a lost site's return."""
-        found = estimate(self._view.recent(), self._ring, plan, loaded=self._survivors())
+        found = self._estimate(self._view.recent(), plan)
         return bool(found.transfer.unavailable or self._patience_s(plan, found)) or fetches_first(
             found.transfer.seconds
         )
 
     def _patience_s(self, plan: Plan, found: Estimate) -> float:
-        kept = {(layers, shard.key, shard.columns) for layers, shard in _shards(plan.stages)}
-        survivors = (each for each in _shards(self._ring.on_disk) if each[1].site not in self._losses.absent)
-        reloads = any((layers, shard.key, shard.columns) not in kept for layers, shard in survivors)
-        return patience_s(found.load_s) if reloads and self._losses.absent else 0.0
+        home, absent = self._ring.home, self._losses.absent
+        if home is None or not absent or not self._ring.has_served:
+            return 0.0
+        kept = set(map(_weights, _by_worker(plan)))
+        survivors = self._loaded(plan, _by_worker(home), absent)
+        return 0.0 if kept.issuperset(map(_weights, survivors)) else patience_s(found.load_s)
 
     async def fetch(self, plan: Plan, progress: LoadProgress, give_up_workers: Callable[[], Awaitable[None]]) -> None:
         """Fetch what a plan lacks. The former workers go if a site reclaims their memory. Raises ShardFailed."""
@@ -122,7 +114,7 @@ class Race:
             await give_up_workers()
             await trio.sleep_forever()
 
-        found = estimate(self._view.recent(), ring, plan, loaded=self._survivors())
+        found = self._estimate(self._view.recent(), plan)
         patient_until = trio.current_time() + self._patience_s(plan, found)
         shards = [each for each in plan.shards if each.site in found.transfer.lacking_bytes]
         await first_of(partial(prefetch, self._view, ring, plan, shards, report), yield_memory)
@@ -134,7 +126,7 @@ class Race:
         The epoch's subscriptions would keep them, and the planner would take their memory for another job's.
         """
         ring = self._ring
-        known = {shard.site for stage in ring.on_disk for shard in stage.shards}
+        known = set(ring.home.sites if ring.home and ring.has_served else ())
         known.update(ring.parked_plan.sites if ring.parked_plan else ())
         with trio.move_on_after(LOOK_S):
             await release(self._view, replace(plan, standbys=()), None, job=ring.id, epoch=ring.epoch, lost=known)
@@ -151,24 +143,38 @@ class Race:
             if away := set(home.sites) - present:
                 nursery.start_soon(self._wake_home, live, home, away)
                 nursery.start_soon(self._await_return, live, home, away)
-            if (other := self._interrupted) and other.stages != home.stages and (away := set(other.sites) - present):
-                nursery.start_soon(self._await_return, live, other, away)
+            for site in sorted(self._losses.missed - present - away):
+                nursery.start_soon(self._await_other, live, info, site)
 
-    async def _await_return(self, live: LiveEpoch, home: Plan, away: set[str]) -> None:
+    async def _wait_back(self, live: LiveEpoch, sites: set[str]) -> bool:
+        """Wait until all these sites answer. Returns False if the epoch has loaded first."""
         view, looked_at = self._view, 0.0
         while live.is_loading:
             await trio.sleep(RETURN_S)
-            if dead := sorted(site for site in away if not view.alive(site)):
+            if dead := sorted(site for site in sites if not view.alive(site)):
                 if trio.current_time() >= looked_at + LOOK_S:
                     looked_at = trio.current_time()
                     for site in dead:
                         view.look_for(site)
-                continue
-            if await answering(view, away) != away:
-                continue
+            elif await answering(view, sites) == sites:
+                return True
+        return False
+
+    async def _await_other(self, live: LiveEpoch, info: ModelInfo, site: str) -> None:
+        """Plan again once a site is back that an earlier replacement has lost, if it has loaded workers."""
+        while await self._wait_back(live, {site}):
+            if self._workers([site])[site] and is_clearly_sooner(LOOK_S, self._left_s(live, self._view.recent())):
+                self._losses.pardon([site])
+                await self._try_rival(live, info)
+                return
+            await trio.sleep(LOOK_S)
+
+    async def _await_return(self, live: LiveEpoch, home: Plan, away: set[str]) -> None:
+        view = self._view
+        while await self._wait_back(live, away):
             plan, snapshot = await restored(self._ring, view, home), view.snapshot()
             if plan is not None and placement(snapshot, self._ring.wanted).weights.issuperset(plan.sites):
-                own = self._estimate(live, snapshot, plan, self._loaded(live, home, away))
+                own = self._estimate(snapshot, plan, live.serving.positions, back=away)
                 has_to_fetch = bool(own.transfer.lacking_bytes)
                 if live.is_loading and goes_back(own.wait_s, self._left_s(live, snapshot), has_to_fetch=has_to_fetch):
                     logger.info("job %s goes back to %s", self._ring.id, ", ".join(sorted(away)))
@@ -176,7 +182,7 @@ class Race:
                     self._losses.missed -= away
                     live.end(PlanChange(plan))
                     return
-                if self._ring.parked_plan is not None:
+                if fetches_first(estimate(snapshot, self._ring, live.plan).transfer.seconds):
                     self._losses.pardon(away)  # another plan may make use of what their disks have
                 await trio.sleep(LOOK_S)
             await trio.sleep(RETURN_S)
@@ -204,7 +210,7 @@ class Race:
         Also when sites or their free memory have changed, and when a line has proved much slower than was assumed.
         """
         ring, again_at = self._ring, trio.current_time() + AGAIN_S
-        seen, refused_until = self._usable(), self._losses.refused_at + REFUSED_S
+        seen = self._usable()
         assumed_s = estimate(self._view.recent(), ring, live.plan).transfer.seconds
         while live.is_loading:
             await trio.sleep(LOOK_S)
@@ -213,28 +219,34 @@ class Race:
             if seen == (seen := self._usable()) and not is_due:
                 continue
             again_at, assumed_s = trio.current_time() + AGAIN_S, transfer_s
-            if not is_clearly_sooner(LOOK_S, transfer_s):
-                continue
-            await await_rival_owner(ring, self._view)
-            shunned = self._refusing_devices() if trio.current_time() < refused_until else frozenset[str]()
-            with suppress(MeshError, TopologyError):
-                plan = await self._planning.elsewhere(info, must=False, shunned=shunned)
-                snapshot = self._view.snapshot()
-                # Standbys exist to shorten pauses, so no answer waits for a plan that has more of them.
-                wanted = replace(ring.wanted, standbys=0, mirror=False) if ring.has_served else ring.wanted
-                is_rival = may_rival(
-                    rival_drops=len(dropped(wanted, plan, rings=1)),
-                    replacement_drops=len(dropped(wanted, live.plan, rings=1)),
-                )
-                own_s = self._estimate(live, snapshot, plan, self._survivors()).wait_s
-                if live.is_loading and is_rival and takes_rival(own_s, self._left_s(live, snapshot)):
-                    logger.info("job %s has its weights sooner at %s", ring.id, ", ".join(plan.sites))
-                    live.end(PlanChange(plan))
-                    return
-                if (stopgap := await self._planning.shortened_stopgap(info, live.plan)) and live.is_loading:
-                    logger.info("job %s serves with context %d until its weights arrive", ring.id, stopgap.context)
-                    live.end(PlanChange(stopgap))
-                    return
+            if is_clearly_sooner(LOOK_S, transfer_s) and await self._try_rival(live, info):
+                return
+
+    async def _try_rival(self, live: LiveEpoch, info: ModelInfo) -> bool:
+        """Plan again, and end the epoch if that plan or a stopgap serves much sooner. Returns whether it has."""
+        ring = self._ring
+        await await_rival_owner(ring, self._view)
+        has_refused = trio.current_time() < self._losses.refused_at + REFUSED_S
+        shunned = self._refusing_devices() if has_refused else frozenset[str]()
+        with suppress(MeshError, TopologyError):
+            plan = await self._planning.elsewhere(info, must=False, shunned=shunned)
+            snapshot = self._view.snapshot()
+            # Standbys exist to shorten pauses, so no answer waits for a plan that has more of them.
+            wanted = replace(ring.wanted, standbys=0, mirror=False) if ring.has_served else ring.wanted
+            is_rival = may_rival(
+                rival_drops=len(dropped(wanted, plan, rings=1)),
+                replacement_drops=len(dropped(wanted, live.plan, rings=1)),
+            )
+            own_s = self._estimate(snapshot, plan, live.serving.positions).wait_s
+            if live.is_loading and is_rival and takes_rival(own_s, self._left_s(live, snapshot)):
+                logger.info("job %s has its weights sooner at %s", ring.id, ", ".join(plan.sites))
+                live.end(PlanChange(plan))
+                return True
+            if (stopgap := await self._planning.shortened_stopgap(info, live.plan)) and live.is_loading:
+                logger.info("job %s serves with context %d until its weights arrive", ring.id, stopgap.context)
+                live.end(PlanChange(stopgap))
+                return True
+        return False
 
     def _refusing_devices(self) -> frozenset[str]:
         """The devices that a recovery tries a plan without: see `RingLosses.exclusions`."""
@@ -247,28 +259,28 @@ class Race:
         """The free memory of the devices that a plan may use."""
         return free_units(self._view.recent().without(self._losses.sites(trio.current_time())))
 
-    def _loaded(self, live: LiveEpoch, home: Plan, away: Collection[str]) -> list[Stage]:
-        """The stages of the former plan that still have their workers."""
-        present = _shards((self._ring.parked_plan or live.plan).stages)
-        kept = [
-            stage
-            for stage in (home.stages if home is self._interrupted else self._ring.on_disk)
-            if all(shard.site in away or (layers, shard) in present for layers, shard in _shards([stage]))
-        ]
-        without = [site for site in home.sites if not has_workers(self._view, site, self._ring.id)]
-        return intact(replace(home, stages=tuple(kept)), without)
+    def _workers(self, sites: Iterable[str]) -> Inventory:
+        return loaded_workers({site: self._view.workers(site) for site in sites}, self._ring)
 
-    def _survivors(self) -> list[Stage]:
-        absent = self._losses.absent
-        return [each for each in self._ring.on_disk if absent.isdisjoint(shard.site for shard in each.shards)]
+    def _loaded(self, plan: Plan, stages: Sequence[Stage], absent: Collection[str]) -> list[Stage]:
+        """Those `stages` of the model of `plan` whose workers are loaded, at other sites than the `absent` ones."""
+        sites = {shard.site for stage in stages for shard in stage.shards}.difference(absent)
+        return loaded_stages(plan.model, stages, self._workers(sites))
 
-    def _estimate(self, live: LiveEpoch, snapshot: Snapshot, plan: Plan, loaded: Sequence[Stage]) -> Estimate:
-        return estimate(snapshot, self._ring, plan, loaded=loaded, positions=live.serving.positions)
+    def _estimate(self, snapshot: Snapshot, plan: Plan, positions: int = 0, *, back: Collection[str] = ()) -> Estimate:
+        """How long `plan` needs. Any loaded worker saves a load, but only one that has served saves a prefill."""
+        ring, absent = self._ring, self._losses.absent.difference(back)
+        found = estimate(snapshot, ring, plan, loaded=self._loaded(plan, plan.stages, absent))
+        if not positions:
+            return found
+        served = ring.home.stages if ring.home and ring.has_served else ()
+        warm = [each for each in self._loaded(plan, served, absent) if each in served]
+        return found._replace(prefill_s=estimate(snapshot, ring, plan, loaded=warm, positions=positions).prefill_s)
 
     def _left_s(self, live: LiveEpoch, snapshot: Snapshot) -> float:
         """The time that the replacement still needs."""
         ring = self._ring
-        whole = self._estimate(live, snapshot, live.plan, self._survivors())
+        whole = self._estimate(snapshot, live.plan, live.serving.positions)
         shares = (each.done_bytes / each.total_bytes for each in ring.progress.steps if each.step == "loading")
         left_s = whole.wait_s - whole.load_s * (0.0 if whole.transfer.lacking_bytes else min(shares, default=0.0))
         # Gossip may make a transfer look brief: it lists no embedding, and may not have measured the link.
@@ -276,6 +288,14 @@ class Race:
         return left_s + is_brief * max((each.left_s for each in ring.progress.steps), default=0.0)
 
 
-def _shards(stages: Sequence[Stage]) -> list[tuple[range, Shard]]:
-    """Each shard of these stages with its layers. The shards of a stage may be at several sites, and survive alone."""
-    return [(range(stage.start, stage.end), shard) for stage in stages for shard in stage.shards]
+def _by_worker(plan: Plan) -> list[Stage]:
+    """A plan's stages, cut into the part of each worker. Shards may be at several sites, and survive alone."""
+    return [
+        part
+        for stage in plan.stages
+        for part in ([stage] if stage.is_group else (replace(stage, shards=(shard,)) for shard in stage.shards))
+    ]
+
+
+def _weights(part: Stage) -> tuple[object, ...]:
+    return part.start, part.end, device_of(part.rank0.key), part.rank0.columns

@@ -259,7 +259,7 @@ class RingRunner:
             return
         self.serving.inherited = True
         ring.crashes.note_answer(ring.id, plan)
-        self._race.note_served(home := ring.home or plan)
+        home = ring.home = ring.home or plan
         self._losses.missed |= set(home.sites) - set(plan.sites)  # perhaps only the former owner had lost them
         # A provisional owner has reached no other site, so it counts them all as lost. An epoch with them would fail,
         # and would leave the workers here at an epoch that is too new for the owner to which this site may yield.
@@ -587,7 +587,7 @@ class RingRunner:
         live.mark_ready()
         self._detours.begin(routes.paths)
         self._losses.note_served()
-        self._race.note_served(live.plan)
+        self.ring.home = live.plan
         self.planning.note_deployment(None)
         self.waits.note_served()
         self.ring.has_served, self.ring.is_failing_over = True, False
@@ -735,8 +735,6 @@ class RingRunner:
         )
         if self.waits.is_interrupted and has_progressed:
             self._losses.note_wait()  # an attempt that has fetched weights does not count as a failure
-        if loss.sites and self.ring.plan is not None:
-            self._race.note_interrupted(self.ring.plan)
         self.planning.note_deployment(loss.shard)
         self.ring.dials.clear()  # a site that could open connections before may not be able to any more
         if spec.move is not None and not loss.sites:
