@@ -249,7 +249,14 @@ def restore_goal(
 
 
 def spread_lost_layers(
-    snapshot: Snapshot, previous: Plan, plain: Plan, constraints: Constraints, *, positions: int, origin: str | None
+    snapshot: Snapshot,
+    previous: Plan,
+    plain: Plan,
+    constraints: Constraints,
+    *,
+    positions: int,
+    origin: str | None,
+    workers: Inventory | None = None,
 ) -> Plan | None:
     """A plan after a loss that recomputes `positions` cached tokens sooner than `plain`, which `partition` chose.
 
@@ -268,6 +275,7 @@ def spread_lost_layers(
         origin=origin,
         previous=previous,
         typical=plain.typical,
+        workers=workers_of(previous) if workers is None else workers,
     )
     if (solution := spread(request, plain, positions)) is None:
         return None

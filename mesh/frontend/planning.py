@@ -123,13 +123,14 @@ class SpreadLayers(_PlannerRequest[Plan | None]):
     constraints: dict[str, Any]
     positions: int
     origin: str
+    workers: Inventory
 
     def run(self) -> Plan | None:
         """Search for a plan that recovers sooner than `plain`."""
         from topology.planner import spread_lost_layers
 
         given = self.snapshot, self.previous, self.plain, Constraints.parse(self.constraints)
-        return spread_lost_layers(*given, positions=self.positions, origin=self.origin)
+        return spread_lost_layers(*given, positions=self.positions, origin=self.origin, workers=self.workers)
 
 
 class FindMirrors(_PlannerRequest[list[MirrorOffer]]):

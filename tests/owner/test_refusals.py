@@ -206,8 +206,7 @@ async def test_a_job_that_serves_after_a_refusal_counts_its_memory_as_its_own(tm
         outrace(world, "b")
         await job.wait_ready()
         assert job.counter == 2
-        world.held = {job.id: ("a", RunningJob(job.id, 0, job.held_bytes))}
-        del world.peers["b"].prepare
+        world.held.clear()
         world.drained.add("c")
         await trio.sleep(20)
         assert job.is_ready and sorted(job.plan.sites) == ["a", "b", "d"]

@@ -20,6 +20,7 @@ from topology.cost.computing import PREFILL_TOKENS
 from topology.cost.stage import POLICIES
 from topology.network.network_model import Group, Node
 from topology.plan import SLOT, Plan, Stage, device_of
+from topology.replan.inventory import loaded_stages
 from topology.replan.keep import STAY
 from topology.replan.nearby import around
 from topology.search.formats import held_by
@@ -60,7 +61,7 @@ def spread(request: PlanRequest, plain: Plan, positions: int) -> Solution | None
         if (fit := search.assembler.middle((node,))) is not None:
             layer_s[node.key] = fit.prefill_layer_s * positions / min(PREFILL_TOKENS, request.context)
     fetch_s = {site: request.disks.layer_s(site) for site in network.sites}
-    former = {stage.rank0.key: stage for stage in previous.stages}
+    former = {stage.rank0.key: stage for stage in loaded_stages(previous.model, previous.stages, request.workers)}
     stall = _StallModel(former, layer_s, request.disks, fetch_s)
     found: list[Candidate] = []
     for groups in _layouts(nodes, previous, plain, [(nodes[key],) for key in idle]):

@@ -163,11 +163,9 @@ class Helpers:
         """Run `topology.planner.restore_goal` in a helper process. Raises MeshError."""
         return await self._ask(request)
 
-    async def spread(
-        self, snapshot: Snapshot, previous: Plan, plain: Plan, constraints: Constraints, *, positions: int, origin: str
-    ) -> Plan | None:
+    async def spread(self, request: SpreadLayers) -> Plan | None:
         """Run `topology.planner.spread_lost_layers` in a helper process. Raises MeshError."""
-        return await self._ask(SpreadLayers(snapshot, previous, plain, dict(constraints.to_dict()), positions, origin))
+        return await self._ask(request)
 
     async def mirrors(
         self, snapshot: Snapshot, plan: Plan, constraints: Constraints, *, positions: int, idle: list[str], origin: str

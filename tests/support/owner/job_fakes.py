@@ -23,9 +23,11 @@ from mesh.daemon.owner.helpers import Helpers
 from mesh.errors import DeadlineExceeded, JobNotFound, MeshError, PeerUnreachable, RequestError
 from mesh.frontend.operations import HelperOperations
 from mesh.frontend.planning import LoadPlanner, MakePlan
+from mesh.protocol.assignment import Assignment
 from mesh.wire.v1 import peer_pb2
 from topology.model import ModelSpec
 from topology.network.eligible import SiteLabels
+from topology.plan import device_of
 from topology.snapshot import Device, Link, Site, Snapshot
 from topology.workers import Worker, WorkerState
 
@@ -45,6 +47,13 @@ def write_tokenizer(folder: Path) -> Path:
 def token_at(position: int) -> int:
     """What the fake model says at a position: a function of the position alone, so a resumed run says the same."""
     return (position * 37 + 11) % (VOCABULARY - 8) + 8
+
+
+def ready_worker(request: peer_pb2.PrepareRequest, own: Assignment) -> Worker:
+    """What a host reports once it has prepared a shard."""
+    sizes = ({device_of(request.device): size} for size in (own.memory_bytes, own.spare_bytes))
+    weights = own.start, own.end, own.held, own.shard.kv_heads, own.shard.columns, own.shard.heads
+    return Worker(request.job, request.device, WorkerState.READY, *sizes, *weights)
 
 
 class FakePeer:
@@ -105,8 +114,7 @@ class FakePeer:
         part = msgpack.unpackb(request.assignment)
         self.assigned.append((request.device, part["start"], part["end"]))
         if not request.workload:
-            worker = Worker(request.job, request.device, WorkerState.READY, start=part["start"], end=part["end"])
-            self.workers[request.job, request.device] = worker
+            self.workers[request.job, request.device] = ready_worker(request, Assignment.from_dict(part))
         return LoadedShard({"tcp": b"address"})
 
     async def connect(self, request):
@@ -302,11 +310,11 @@ class World:
         nursery.start_soon(self._heartbeats)
 
     def snapshot(self):
-        alive = [peer for peer in self.peers.values() if not peer.dead]
+        names = [peer.site for peer in self.peers.values() if not peer.dead]
         sites = tuple(
-            Site(peer.site, "here", (self._device(peer.site),), drained=peer.site in self.drained) for peer in alive
+            Site(name, "here", (self._device(name),), drained=name in self.drained, workers=self.workers(name))
+            for name in names
         )
-        names = [peer.site for peer in alive]
         return Snapshot(sites, tuple(self._link(a, b) for a in names for b in names if a != b))
 
     def recent(self):
@@ -320,7 +328,7 @@ class World:
     def _device(self, site):
         held = sum(job.held_bytes.get(f"{site}/cpu0", 0) for _, job in self.held.values())
         speeds = {"float32": 1e12}, self.bandwidths.get(site, 1e9)
-        free_bytes = self.memory_bytes - held
+        free_bytes = self.memory_bytes - held - sum(each.taken_bytes["cpu0"] for each in self.workers(site))
         return Device(
             "cpu0",
             "cpu",

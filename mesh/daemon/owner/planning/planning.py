@@ -5,8 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import product
@@ -32,6 +31,7 @@ from mesh.daemon.owner.planning.encodings import measure_hops, with_former_codes
 from mesh.daemon.owner.planning.estimates import estimate, with_served_layers, with_stores
 from mesh.daemon.owner.planning.former import former_if_alike, ring_index, still_fits
 from mesh.daemon.owner.planning.head_choice import with_head_beside
+from mesh.daemon.owner.planning.inventory import reusable_workers
 from mesh.daemon.owner.planning.learning import Learning
 from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.daemon.owner.planning.sizing import RECLAIMED_S, CacheSizer
@@ -52,7 +52,7 @@ from mesh.errors import (
     is_fenced,
     is_without_source,
 )
-from mesh.frontend.planning import RestoreGoal
+from mesh.frontend.planning import RestoreGoal, SpreadLayers
 from mesh.protocol.assignment import assignments
 from mesh.weights.locate import shown
 from topology import Constraints, Plan, TopologyError, TypicalRequest
@@ -65,6 +65,7 @@ from topology.model import DEFAULT_CONTEXT
 from topology.network.eligible import WARNING, with_members
 from topology.placement import withheld_sites
 from topology.plan import FallbackMemory, device_of
+from topology.replan.inventory import loaded_stages
 from topology.replan.keep import NEARLY_BEST, STAY
 from topology.snapshot import Device, Site, Snapshot
 from topology.survival.fallbacks import beside_fallbacks
@@ -108,7 +109,7 @@ class MoveTerms(NamedTuple):
     is_corrected: bool = True
     #: If set, the plan is for this context, whatever the job's constraint and its requests need.
     context: int = 0
-    #: Whether the plan is for a moment at which no other ring is left.
+    #: Whether the plan is for a moment at which no other ring is left. No host can report the workers of then.
     is_last: bool = False
     #: Whether a refusal is only followed by another attempt, so that nobody reads what is missing.
     is_trial: bool = False
@@ -141,10 +142,6 @@ class RingPlanner:
         self.outraced = ""
         #: Whether the last plan of `following` is too short for the job's context, or for some of its requests.
         self.is_shortened = False
-        #: Whether it is in doubt how much of the last plan's memory the job holds.
-        self._doubts_memory = False
-        #: The worker of the last plan that failed to start, and so holds no memory; else empty.
-        self._failed_worker = ""
         #: Why the model's draft head is left out of all further plans; else empty.
         self._no_head = ""
         #: The fallbacks that `without_suspect` is trying.
@@ -174,22 +171,9 @@ class RingPlanner:
         )
 
     def note_deployment(self, failure: ShardFailed | None) -> None:
-        """Record the result of deploying the last plan, which determines how much of the planned memory the job
-        holds.
-        """
-        self._doubts_memory = failure is not None and isinstance(failure.error, PlanError)
-        has_failed = failure and isinstance(failure.error, WorkerError | PlanError) and not is_fenced(failure.error)
-        self._failed_worker = failure.worker if failure and has_failed else ""
-        self.outraced = self._failed_worker if self._doubts_memory else ""
-
-    def _held_bytes(self, plan: Plan) -> dict[str, int]:
-        """The bytes that the ring of `plan` holds, by `site/device`. A worker that failed to start holds none."""
-        held = plan.memory_bytes
-        for stage in plan.stages:
-            for shard in stage.shards:
-                if (stage.rank0 if stage.is_group else shard).key == self._failed_worker:
-                    held[device_of(shard.key)] -= shard.memory_bytes
-        return held
+        """Record the result of deploying the last plan."""
+        is_short = failure is not None and isinstance(failure.error, PlanError) and not is_fenced(failure.error)
+        self.outraced = failure.worker if failure and is_short else ""
 
     def _taken(self, *, only_placed: bool = False) -> frozenset[str]:
         """The devices that the ring leaves alone: those of the other rings, and those that it may not rent now."""
@@ -214,7 +198,7 @@ class RingPlanner:
 
         An automatically chosen draft model is dropped if nothing fits with it, or if the job has to move and the draft
         model is no longer worth its memory, or is not at the new first stage. `freed` is memory by `site/device` that
-        is free although gossip does not show it yet. Raises TopologyError, and PeerBusy for a first plan only.
+        other jobs would yield. Raises TopologyError, and PeerBusy for a first plan only.
         """
         taken = self._taken() if taken is None else taken
         if self.has_optional_draft(info) and self.drafts.is_refused(info):
@@ -250,13 +234,12 @@ class RingPlanner:
     ) -> Plan:
         ring = self._ring
         constraints = replace(ring.wanted, context=terms.context) if terms.context else ring.wanted
-        # The memory of the ring's current shards counts as free.
         present = ring.plan and smallest(ring.standbys.without_failed(ring.plan))
         previous = present and by_device(present)
-        holds = not (ring.waiting or self._doubts_memory)
-        held = self._held_bytes(smallest(ring.parked_plan or present)) if present and holds else {}
         self._preliminary = self._view.recent().preliminary
-        snapshot = self._usable(avoid, taken).with_freed(held).with_freed(freed)
+        # A ring that is down goes before the siblings that have no place: their workers end.
+        yielding = [other.id for other in ring.job.rings if not (other.is_placed or ring.is_ready)]
+        snapshot = self._usable(avoid, taken).without_workers([ring.id, *yielding]).with_freed(freed)
         snapshot = snapshot.without_groups() if terms.without_groups else snapshot
         if present and not (ring.is_ready and len(present.standbys) >= constraints.standbys):
             snapshot = self._beside_rivals(snapshot)
@@ -279,11 +262,11 @@ class RingPlanner:
         found = replace(found, why=(*found.why, *self._left_out()))
         if ring.job.plan is None and (former := self._aids.cached_plan(info)) is not None:
             found = former_if_alike(former, found, snapshot)
-        found = self.sizing.sized(found, snapshot, at_least=context, draft_token_bytes=token_bytes(info), holds=holds)
+        found = self.sizing.sized(found, snapshot, at_least=context, draft_token_bytes=token_bytes(info))
         if ring.plan is None:
             return found
         found = in_place(found, ring.plan)
-        found = await self._spread(found, ring.plan, snapshot) if holds and not self._serving.ready else found
+        found = found if self._serving.ready else await self._spread(found, ring.plan, snapshot)
         return with_former_codes(found, ring.plan, snapshot) if self._serving.live and not constraints.codes else found
 
     def rival_fallbacks(self, *, ahead_of: bool | None = None) -> list[tuple[FallbackMemory, ...]]:
@@ -358,11 +341,9 @@ class RingPlanner:
 
     def for_fallbacks(self, snapshot: Snapshot) -> Snapshot:
         """The snapshot as the job would see it once all listed rings have stopped: with their memory free."""
-        job = self._ring.job
-        plans = (ring.plan and ring.standbys.without_failed(ring.plan) for ring in job.listed_rings if ring.is_placed)
         sound = self._fallbacks.devices(without_devices(snapshot, self._never.union(self._ring.feedback.faulty)))
         sound = sound.with_clients([site.name for site in snapshot.sites], snapshot)  # they may own the job, or relay
-        return sound.with_freed(_needed_by(filter(None, plans)))
+        return sound.without_workers([ring.id for ring in self._ring.job.listed_rings])
 
     async def fallback(self, info: ModelInfo, plan: Plan, snapshot: Snapshot, *, is_copied: bool) -> Plan:
         """The plan that would follow `plan` on this snapshot. It changes nothing. Raises TopologyError, MeshError.
@@ -453,8 +434,7 @@ class RingPlanner:
         """
         ring = self._ring
         previous = ring.plan and by_device(smallest(ring.standbys.without_failed(ring.plan)))
-        snapshot = self._usable(frozenset(), self._taken(only_placed=True), woken)
-        snapshot = snapshot.with_freed(ring.plan.memory_bytes if ring.plan else {})
+        snapshot = self._usable(frozenset(), self._taken(only_placed=True), woken).without_workers([ring.id])
         info = replace(info, draft=None) if self.has_optional_draft(info) else info
         return await self._partition(info, snapshot, replace(ring.wanted, **more), previous)
 
@@ -489,7 +469,7 @@ class RingPlanner:
         ring, requested = self._ring, self._ring.wanted
         assert ring.plan is not None, "a ring that serves has a plan"
         own = ring.standbys.without_failed(ring.plan)
-        snapshot = self._usable(frozenset(), self._taken(only_placed=True)).with_freed(own.needed_bytes)
+        snapshot = self._usable(frozenset(), self._taken(only_placed=True)).without_workers([ring.id])
         contexts = [context] if exactly else longer_contexts(context, own.model.context)
         neighbours = [each for each in evictable if each.held_bytes.keys() & own.needed_bytes.keys()]
         for count, each in product(range(len(neighbours) + 1), contexts):
@@ -504,7 +484,7 @@ class RingPlanner:
         others = replace(wanted, context=None)
         if len(lines := dropped(others, plan, rings=1)) > len(dropped(others, own, rings=1)):
             raise PlanError("; ".join(lines))
-        plan = self.sizing.sized(plan, snapshot, at_least=plan.context, draft_token_bytes=token_bytes(info), holds=True)
+        plan = self.sizing.sized(plan, snapshot, at_least=plan.context, draft_token_bytes=token_bytes(info))
         return in_place(plan, own)
 
     def _left_out(self) -> list[str]:
@@ -526,9 +506,13 @@ class RingPlanner:
         ring, positions = self._ring, self._serving.positions
         if positions < PREFILL_TOKENS or self._trial is not None:
             return plain
-        requested, origin = self._fallbacks.constraints(ring.wanted), ring.owner
+        workers = reusable_workers(snapshot, ring.id)
+        if not loaded_stages(former.model, former.stages, workers):
+            return plain
+        requested = dict(self._fallbacks.constraints(ring.wanted).to_dict())
+        request = SpreadLayers(snapshot, former, plain, requested, positions, ring.owner, workers)
         try:
-            found = await self._helpers.spread(snapshot, former, plain, requested, positions=positions, origin=origin)
+            found = await self._helpers.spread(request)
         except MeshError as error:
             logger.warning("job %s does not spread its lost layers: %s", ring.id, error)
             return plain
@@ -612,6 +596,7 @@ class RingPlanner:
             weights=self._weights(info),
             explain=not terms.is_trial,
             down=ring.has_served and not ring.is_ready,
+            workers=None if terms.is_last else reusable_workers(snapshot, ring.id),
         )
 
     @property
@@ -724,21 +709,15 @@ class RingPlanner:
                 return await self.plan(info, avoid=sites, taken=self._taken() | devices, terms=_TRIAL)
         for sites, devices in self._losses.exclusions():
             elsewhere = partial(self.plan, info, avoid=sites, taken=self._taken() | devices)
-            if not self._doubts_memory and (shortened := await self._shortened(elsewhere)) is not None:
+            if (shortened := await self._shortened(elsewhere)) is not None:
                 self.is_shortened = True
                 return shortened
         while True:
-            # A ring that waits has parked or ended its workers, so gossip shows their memory as free already.
-            left = (
-                other.plan for other in ring.job.rings if other is not ring and not (other.is_placed or other.waiting)
-            )
-            plan = partial(self.plan, info, taken=self._taken(only_placed=True), freed=_needed_by(filter(None, left)))
+            plan = partial(self.plan, info, taken=self._taken(only_placed=True))
             try:
                 return await plan()
             except TopologyError:
-                if self._doubts_memory:
-                    self._doubts_memory = False  # the other shards of that plan may have got theirs
-                elif ring.job.plan is None and self._aids.freeing():
+                if ring.job.plan is None and self._aids.freeing():
                     await trio.sleep(FREED_S / 10)
                 elif (shortened := await self._shortened(plan)) is not None:
                     self.is_shortened = True
@@ -829,7 +808,7 @@ class RingPlanner:
         present = ring.plan
         own = {key for key in devices_of(present) if {key} not in shunned}
         others = (f"{site.name}/{device.name}" for site in self._view.recent().sites for device in site.devices)
-        snapshot = self._usable(frozenset(), frozenset(others) - own).with_freed(present.needed_bytes)
+        snapshot = self._usable(frozenset(), frozenset(others) - own).without_workers([ring.id])
         snapshot = _without_group_slowdowns(snapshot, present)
         context = max(self.sizing.need.firm, CacheSize.least(present).context)
         wanted = replace(ring.wanted, stages=1, shards=1, replicas=1, context=context)
@@ -843,7 +822,7 @@ class RingPlanner:
         if len(found.shards) > 1:
             return None
         found = replace(found, why=tuple(line for line in found.why if not line.startswith(FORCED)))
-        found = self.sizing.sized(found, snapshot, at_least=context, draft_token_bytes=token_bytes(info), holds=True)
+        found = self.sizing.sized(found, snapshot, at_least=context, draft_token_bytes=token_bytes(info))
         return in_place(found, ring.plan)
 
     def calibrated(self) -> list[str]:
@@ -982,10 +961,6 @@ def _workers(plan: Plan, *, but: str) -> set[tuple[object, ...]]:
         for shard in stage.shards
         if all(device_of(each.key) != but for each in (stage.shards if stage.is_group else [shard]))
     }
-
-
-def _needed_by(plans: Iterable[Plan]) -> Counter[str]:
-    return sum((Counter(plan.needed_bytes) for plan in plans), Counter[str]())
 
 
 def _without_reserves(snapshot: Snapshot) -> Snapshot:

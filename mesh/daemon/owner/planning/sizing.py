@@ -8,6 +8,7 @@ Either is a new epoch on the same devices.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import cache
@@ -25,6 +26,7 @@ from topology.cache_size import CacheSize, enlarged, explained, fits, free_besid
 from topology.explain.eviction import held_by
 from topology.plan import Elastic
 from topology.snapshot import Snapshot
+from topology.workers import WorkerState
 
 #: How often a ring compares its size with the free memory, and how often it looks whether a site reclaims any.
 COMPARE_S, LOOK_S = 2.0, 0.25
@@ -72,11 +74,8 @@ class CacheSizer:
         """The context length that the ring's accepted requests need."""
         return ContextNeed.of(self._serving.accepted)
 
-    def sized(self, plan: Plan, snapshot: Snapshot, *, at_least: int, draft_token_bytes: int, holds: bool) -> Plan:
-        """Size the KV caches of a new plan made from `snapshot`, with a context of `at_least` tokens.
-
-        `holds` says whether the workers of the job's current plan still have their memory.
-        """
+    def sized(self, plan: Plan, snapshot: Snapshot, *, at_least: int, draft_token_bytes: int) -> Plan:
+        """Size the KV caches of a new plan made from `snapshot`, with a context of `at_least` tokens."""
         requested, former = self._ring.wanted, self._ring.plan
         minimum = CacheSize.least(plan)
         if former is not None and requested.context is None:  # the planner may have been asked for a longer context
@@ -85,39 +84,44 @@ class CacheSizer:
         if not is_elastic(requested, plan):
             return replace(plan, elastic=None)
         if former is None:
-            return enlarged(
-                plan, requested, self._spare_bytes(plan, snapshot, holds=False) | self._vacated(plan, snapshot)
-            )
+            return enlarged(plan, requested, self._spare_bytes(plan, snapshot) | self._vacated(plan, snapshot))
         # Workers keep their KV caches only if the size is unchanged. While requests run, the reserve may be used for
         # that.
-        free_bytes = self._spare_bytes(plan, snapshot, holds=holds, reserve=not self.need.whole)
+        free_bytes = self._spare_bytes(plan, snapshot, reserve=not self.need.whole)
         concurrency = former.concurrency if requested.concurrency is None else minimum.concurrency
         present = CacheSize(max(former.context, at_least, minimum.context), concurrency)
         if fits(same := resized(plan, present), free_bytes):
             return explained(same, requested)
         longest = enlarged(plan, requested, free_bytes, at_least=at_least, at_most=present).context
         at_least = max(at_least, min(longest, self.need.whole))
-        return enlarged(
-            plan, requested, self._spare_bytes(plan, snapshot, holds=holds), at_least=at_least, at_most=present
-        )
+        return enlarged(plan, requested, self._spare_bytes(plan, snapshot), at_least=at_least, at_most=present)
 
     def kept(self, plan: Plan, snapshot: Snapshot) -> Plan | None:
         """Mark the spare memory of a new plan that has the job's present cache size. None if sites cannot lend it."""
         if self._ring.plan is None or self._ring.plan.elastic is None:
             return plan
         plan = explained(resized(replace(plan, elastic=self._ring.plan.elastic), CacheSize.of(plan)), self._ring.wanted)
-        return plan if fits(plan, self._spare_bytes(plan, snapshot, holds=True, reserve=False)) else None
+        return plan if fits(plan, self._spare_bytes(plan, snapshot, reserve=False)) else None
 
-    def _spare_bytes(self, plan: Plan, snapshot: Snapshot, *, holds: bool, reserve: bool = True) -> dict[str, int]:
+    def _spare_bytes(self, plan: Plan, snapshot: Snapshot, *, reserve: bool = True) -> dict[str, int]:
         """The spare memory that the plan may take, by `site/device`. Sites that could not reclaim it allow no spare."""
-        ring, now = self._ring, trio.current_time()
-        own = ring.standbys.without_failed(ring.plan).spare_bytes if ring.plan is not None and holds else {}
-        free_bytes, lent_at = {}, cache(self._view.lent_bytes)
+        free_bytes, lent_at = {}, cache(self._lent_to_others)
         for key, size in free_beside(plan, snapshot, reserve=reserve).items():
             site, _, device = key.partition("/")
             if (lent := lent_at(site)) is not None:
-                free_bytes[key] = max(0, size - max(0, lent.get(device, 0) - own.get(key, 0)))
-        return free_bytes | {key: min(size, free_bytes.get(key, 0)) for key, size in self._limits(now).items()}
+                free_bytes[key] = max(0, size - lent[device])
+        limits = self._limits(trio.current_time())
+        return free_bytes | {key: min(size, free_bytes.get(key, 0)) for key, size in limits.items()}
+
+    def _lent_to_others(self, site: str) -> Counter[str] | None:
+        """`ClusterView.lent_bytes` without the spare memory of the ring's own workers."""
+        if (lent := self._view.lent_bytes(site)) is None:
+            return None
+        others = Counter(lent)
+        for worker in self._view.workers(site):
+            if worker.ring == self._ring.id and worker.state is not WorkerState.IDLE:
+                others -= Counter(worker.spare_bytes)
+        return others
 
     def _vacated(self, plan: Plan, snapshot: Snapshot) -> dict[str, int]:
         """The spare memory on the devices whose jobs `plan` all evicts, by `site/device`."""
@@ -164,8 +168,7 @@ class CacheSizer:
                     return smaller
             elif now - compared >= COMPARE_S:
                 compared = now
-                own_bytes = self._ring.standbys.without_failed(plan).needed_bytes
-                free_bytes = self._spare_bytes(plan, self._view.recent().with_freed(own_bytes), holds=True)
+                free_bytes = self._spare_bytes(plan, self._view.recent().without_workers([self._ring.id]))
                 if seen != (plan, free_bytes):  # trying sizes takes long with hundreds of shards
                     seen, before, better = (plan, free_bytes), better, self._better(plan, free_bytes)
                     if before is None or better is None or CacheSize.of(before) != CacheSize.of(better):

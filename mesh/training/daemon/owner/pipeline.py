@@ -169,7 +169,7 @@ class PipelineSupervisor:
             await trio.sleep(FREED_S)  # a named site may have just come up
         while True:
             left_out = dict.fromkeys(self._report.empty, "it has no data") | self._left_out()
-            snapshot = self._placer.usable(self._view.snapshot().with_freed(self._job.workers), left_out)
+            snapshot = self._placer.usable(self._view.snapshot().without_workers([self._job.id]), left_out)
             if tried != (tried := (_capacity(snapshot), trio.current_time() // RETRY_S)):
                 try:
                     stages = await self._placer.place(snapshot, self._holders, self._compared)

@@ -269,7 +269,7 @@ class TrainingRun(Workload):
         sites.
         """
         now = trio.current_time()
-        snapshot = self._view.recent().with_freed(self.job.workers)
+        snapshot = self._view.recent().without_workers([self.job.id])
         for site, reason in leaving(self._view, self._constraints).items():
             if site in self._invited:
                 self._failed[site] = reason

@@ -42,7 +42,7 @@ class TrainingWaker:
         view, users, failed = self._view, [User(self._job.rights.submitter)], set[str]()
 
         async def fits(names: frozenset[str]) -> bool:
-            return await holds(view.sleepers.added(view.snapshot().with_freed(self._job.workers), names))
+            return await holds(view.sleepers.added(view.snapshot().without_workers([self._job.id]), names))
 
         while True:
             try:
