@@ -6,7 +6,7 @@ load its neighbour's layers.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
@@ -117,23 +117,26 @@ def _are_alike(one: Node, other: Node) -> bool:
 def refilled(stages: Sequence[Stage], nodes: Mapping[str, Node], loaded: LoadedWeights) -> list[Stage]:
     """The stages with a free device of the same kind in place of each lost one. Empty if there are too few.
 
-    A stage stays at its site if it can, and else at the ring's other sites. Those `nodes` that have loaded other
-    layers, such as standbys, come last.
+    Shards that were at one site stay together, because they sum their results twice in every layer. A stage keeps its
+    site if it can, and else takes one of the ring's. Those `nodes` that have other layers, such as standbys, come last.
     """
     taken = {device_of(shard.key) for stage in stages for shard in stage.shards}
     free = [node for key, node in nodes.items() if device_of(key) not in taken]
     sites = {shard.site for stage in stages for shard in stage.shards}
 
-    def replaced(stage: Stage, rank: int) -> Shard | None:
+    def replaced(stage: Stage, rank: int, *, is_together: bool) -> Shard | None:
         lost = stage.shards[rank]
-        near = {each.site for each in stage.shards if each.key in nodes} or {lost.site}
+        left = [each.site for each in stage.shards if each.key in nodes]
+        able = [n for n in free if n.kind == lost.kind and n.real_bytes(n.usable_bytes) >= lost.memory_bytes]
+        if is_together:
+            counts = Counter(node.site for node in able if not left or node.site in left)
+            able = [node for node in able if counts[node.site] >= len(stage.shards) - len(left)]
 
         def order(node: Node) -> tuple[object, ...]:
             parts = loaded.parts.get(node.key, ())
-            place = node.site not in near, node.site not in sites, node.price_per_hour, bool(parts)
+            place = node.site not in (lost.site, *left), node.site not in sites, node.price_per_hour, bool(parts)
             return node.dtype != lost.held, -loaded.common_bytes(stage, rank, parts), *place, node.rank
 
-        able = (n for n in free if n.kind == lost.kind and n.real_bytes(n.usable_bytes) >= lost.memory_bytes)
         if (node := min(able, key=order, default=None)) is None:
             return None
         free.remove(node)
@@ -141,8 +144,9 @@ def refilled(stages: Sequence[Stage], nodes: Mapping[str, Node], loaded: LoadedW
 
     found = list(stages)
     for index, stage in enumerate(stages):
+        is_together = len({shard.site for shard in stage.shards}) == 1
         for rank in [rank for rank, shard in enumerate(stage.shards) if shard.key not in nodes]:
-            if (shard := replaced(found[index], rank)) is None:
+            if (shard := replaced(found[index], rank, is_together=is_together)) is None:
                 return []
             shards = found[index].shards
             found[index] = replace(stage, shards=(*shards[:rank], shard, *shards[rank + 1 :]))
