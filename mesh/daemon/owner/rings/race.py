@@ -36,7 +36,8 @@ from mesh.daemon.owner.planning.capacity import (
     free_units,
     restored,
 )
-from mesh.daemon.owner.planning.estimates import estimate, loaded_workers, usable_sites
+from mesh.daemon.owner.planning.estimates import estimate, usable_sites
+from mesh.daemon.owner.planning.inventory import loaded_workers
 from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.daemon.owner.ring_state import RingState
@@ -163,7 +164,7 @@ class Race:
     async def _await_other(self, live: LiveEpoch, info: ModelInfo, site: str) -> None:
         """Plan again once a site is back that an earlier replacement has lost, if it has loaded workers."""
         while await self._wait_back(live, {site}):
-            if self._workers([site])[site] and is_clearly_sooner(LOOK_S, self._left_s(live, self._view.recent())):
+            if self._workers([site]) and is_clearly_sooner(LOOK_S, self._left_s(live, self._view.recent())):
                 self._losses.pardon([site])
                 await self._try_rival(live, info)
                 return
@@ -260,7 +261,7 @@ class Race:
         return free_units(self._view.recent().without(self._losses.sites(trio.current_time())))
 
     def _workers(self, sites: Iterable[str]) -> Inventory:
-        return loaded_workers({site: self._view.workers(site) for site in sites}, self._ring)
+        return loaded_workers({site: self._view.workers(site) for site in sites}, self._ring.id)
 
     def _loaded(self, plan: Plan, stages: Sequence[Stage], absent: Collection[str]) -> list[Stage]:
         """Those `stages` of the model of `plan` whose workers are loaded, at other sites than the `absent` ones."""
