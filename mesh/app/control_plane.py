@@ -30,6 +30,7 @@ from mesh.app.reaching import PeerDialer
 from mesh.app.sleeping import work_of_devices, work_of_peer
 from mesh.config import PeerConfig
 from mesh.daemon.dashboard.failures import read_failures
+from mesh.daemon.host.fencing import Fencing
 from mesh.daemon.host.links import WorkerLinks
 from mesh.daemon.host.loading import Loader, ModelFiles
 from mesh.daemon.host.places import Listener, anywhere, refusal
@@ -37,7 +38,6 @@ from mesh.daemon.host.prefixes import SitePrefixes
 from mesh.daemon.host.service import PeerService
 from mesh.daemon.host.site_load import SiteLoad
 from mesh.daemon.host.supervisor import WorkerSupervisor, cleared
-from mesh.daemon.host.takeovers import Takeovers
 from mesh.daemon.host.weights.holdings import HELD
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.host.workers import WorkerPool
@@ -45,6 +45,7 @@ from mesh.daemon.jobs.appointments import Appointments
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.protected import ProtectedJobs
 from mesh.daemon.jobs.rights import User
+from mesh.daemon.network.loads import LOAD
 from mesh.daemon.network.measuring import LinkMeasurer
 from mesh.daemon.network.nat.paths import Switching
 from mesh.daemon.network.relaying import RelayManager
@@ -179,7 +180,7 @@ class ControlPlane:
             supervisor=WorkerSupervisor(s.pool, self.load, {TRAINING: training}, s.cleared),
             loader=Loader(s.pool, s.inspect, files, prefix_folder=prefix_folder),
             links=links,
-            takeovers=Takeovers(site, self.load.jobs, s.appointments.appoints, self._responds),
+            fencing=Fencing(site, self.load.jobs, s.appointments.leads, self._owns),
             displace=self._displace,
             prefixes=s.prefixes if prefix_folder else None,
             read_prefix=lambda other, piece: self.view.remote(other).read_prefix(piece),
@@ -265,9 +266,7 @@ class ControlPlane:
             proves=proves,
             store_pause=self._store_pause,
         )
-        leases = self.service.leases
-        leases.owner_of, leases.has_claim, leases.alive = self.peer.owner_of, self.peer.has_claim, self.view.alive
-        leases.is_forgotten = self.peer.is_forgotten
+        self.service.cache.may_go_on = self.peer.may_go_on
         self.power = self.view.sleepers = Power(
             config,
             gossip,
@@ -335,7 +334,6 @@ class ControlPlane:
             self.helpers,
             jobs=self.peer.claimed,
             on_orphans=self.peer.publish_orphans,
-            on_yield=self.service.leases.note_yield,
             withdrawn=self.peer.withdrawn,
             follow=lambda other, request: self.view.remote(other).follow(request),
             adopt=s.adopt,
@@ -448,7 +446,7 @@ class ControlPlane:
             nursery.start_soon(self.directory.modelfiles.run, partial(gossip.events, "jobs", HELD, POWER))
         if self._around.prefixes is not None:
             nursery.start_soon(self._around.prefixes.run)
-        nursery.start_soon(self.successor.run, partial(gossip.events, "jobs"))
+        nursery.start_soon(self.successor.run, partial(gossip.events, "jobs", LOAD))
         nursery.start_soon(self.any_job.run, partial(gossip.events, "jobs"))
         nursery.start_soon(self.keeper.run, partial(gossip.events, "jobs"))
         nursery.start_soon(self.listed.run)
@@ -522,5 +520,5 @@ class ControlPlane:
     async def _bridge(self, site: str) -> str:
         return await self.view.bridge(site)
 
-    async def _responds(self, site: str) -> bool:
-        return await self.view.hears(site)
+    async def _owns(self, site: str, job: str) -> bool:
+        return self.owner.owns(job) if site == self.view.site else await self.view.owns(site, job)

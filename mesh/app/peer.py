@@ -13,13 +13,13 @@ import trio
 
 from mesh.common import codec
 from mesh.config import PeerConfig
-from mesh.daemon.host.leases import PARKED_S
 from mesh.daemon.host.service import PeerService
 from mesh.daemon.host.weights.weights import SiteWeights
+from mesh.daemon.host.worker_cache import IDLE_S
 from mesh.daemon.http.monitoring.metrics import DeviceMemory
 from mesh.daemon.jobs.ids import mark
 from mesh.daemon.jobs.inventory import MAX_GOSSIPED, worker_rows
-from mesh.daemon.jobs.published import DownRing, PublishedJob
+from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.network.health import Observations, Problem, problems
 from mesh.daemon.network.loads import LOAD, VERSION
 from mesh.daemon.network.nat.paths import PATHS, read_paths
@@ -251,13 +251,14 @@ class Peer:
         """Publish the site's workers, the memory available to a new job, how much of that is lent to running jobs as
         spare memory, and which devices are busy, or slower than calibrated.
         """
-        self._service.leases.may_park = self.staying and not self._is_drained
+        self._service.cache.is_open = self.staying and not self._is_drained
         spare = self._service.load.spare.by_device()
         load: dict[str, Any] = {
             "free": {name: size + spare.get(name, 0) for name, size in self._service.load.free_bytes().items()},
             "lent": self._service.load.spare.lent_bytes(),
             "slowdown": dict(self._service.load.activity.slowdowns),
             "busy": sorted(self._service.load.activity.busy),
+            "terms": self._service.load.jobs.terms(),
             "workers": worker_rows(self._service.inventory()),
         }
         load |= {"spares": True} if self._shares_spares else {}
@@ -325,28 +326,15 @@ class Peer:
         known, ended = left | owned(live, self._proves, self._responds), self.withdrawn() if left else ()
         return {job: known[job] for job in known if job not in self._registry and job not in ended}
 
-    def owner_of(self, job: str) -> tuple[str, PublishedJob] | None:
-        """The owner of any site's job, and its gossip entry. A lost or suspect owner's entry has no state."""
-        if self._is_shut_out:
-            return None  # to a revoked site all others look lost
-        alive = self._view.alive
-        if found := owned(self._gossip.entries("jobs"), self._proves, alive).get(job):
-            member = self._gossip.member(found[0])
-            return (found[0], PublishedJob()) if member is not None and member.state == "suspect" else found
-        lost = owned(self._gossip.lost_entries("jobs", PARKED_S), self._proves, lambda site: not alive(site)).get(job)
-        return None if lost is None or job in self.withdrawn() else (lost[0], PublishedJob())
+    def may_go_on(self, job: str, owner: str) -> bool:
+        """Whether a job may need its workers here again: a site claims it, or one that had it is out of reach.
 
-    def is_forgotten(self, job: str, owner: str) -> bool:
-        """Whether gossip has dropped a job's `owner`, as it does a minute after a goodbye, but the job may go on."""
-        return self._gossip.member(owner) is None and not self._is_shut_out and job not in self.withdrawn()
-
-    @property
-    def _is_shut_out(self) -> bool:
-        return self._cluster is not None and self._cluster.is_shut_out
-
-    def has_claim(self, job: str, site: str) -> bool:
-        """Whether a site publishes a job and proves its right to it, whatever other sites claim."""
-        return job in owned({site: self._gossip.entry(site, "jobs")}, self._proves, lambda site: True)
+        `owner` is the last one that has called this site. To a revoked site all others look lost, but none returns.
+        """
+        if (self._cluster is not None and self._cluster.is_shut_out) or job in self.withdrawn():
+            return False
+        claims = {**self._gossip.lost_entries("jobs", IDLE_S), **self._gossip.entries("jobs")}
+        return not self._view.alive(owner) or job in owned(claims, self._proves, lambda site: True)
 
     def all_jobs(self) -> list[tuple[str, PublishedJob]]:
         """Every job of the mesh that has not ended, with its gossip entry."""
@@ -565,16 +553,8 @@ def _entry(job: OwnedJob, used_s: float | None = None) -> dict[str, Any]:
     return _published(job, used_s).to_entry(always=("model", "epoch", "priority", "user", "held"))
 
 
-def _down_rings(job: OwnedJob) -> dict[str, DownRing]:
-    """The rings whose hosts may park their workers, unless the job's own state says that."""
-    if job.ended or [ring.id for ring in job.rings] == [job.id]:
-        return {}
-    down = (ring for ring in job.rings if ring.plan is not None and not ring.is_ready)
-    return {ring.id: DownRing(ring.counter, ring.is_stuck, ring.parked_plan is not None) for ring in down}
-
-
 def _published(job: OwnedJob, used_s: float | None = None) -> PublishedJob:
-    title, context = job.ownership, (job.wanted.context if job.rings else None) or 0
+    title = job.ownership
     return PublishedJob(
         model=_shortened(job.model_name),
         fingerprint=job.fingerprint.sampled,
@@ -593,7 +573,6 @@ def _published(job: OwnedJob, used_s: float | None = None) -> PublishedJob:
         granted=job.rights.published if job.rights.granted else None,
         held=job.held_bytes,
         scaled={ring: plan.needed_bytes for ring, plan in job.scaled_plans.items()},
-        down=_down_rings(job),
         idle=tuple(job.idle),
         used=used_s,
         pinned=is_pinned(job),
@@ -608,8 +587,6 @@ def _published(job: OwnedJob, used_s: float | None = None) -> PublishedJob:
         waiting=job.waiting[:MAX_WAITING_CHARACTERS] if job.lacking or (title.dormant and job.wakes is None) else "",
         waking="" if job.wakes is None else job.waiting[:MAX_WAITING_CHARACTERS],
         wakes=job.wakes or (),
-        fetching=any(ring.parked_plan is not None for ring in job.rings),
-        shortened=any(ring.plan.context < context for ring in job.rings if ring.plan and context),
         fallbacks=tuple((each.lost, each.needed_bytes, each.is_for_goal) for each in job.fallback_memory),
         survival=job.survival.line[:MAX_WAITING_CHARACTERS] if job.survival else "",
     )

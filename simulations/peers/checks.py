@@ -10,8 +10,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterator
 
-from mesh.daemon.host.leases import LEASE_S
-from mesh.daemon.host.retired import RETIRED_S
+from mesh.daemon.host.worker_cache import IDLE_S, LEASE_S
 from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.crashes import Suspect
 from mesh.daemon.owner.job import OwnedJob
@@ -537,7 +536,7 @@ def names_lead_to_their_content(simulation: CheckedRun) -> Iterator[str]:
 def workers_are_those_of_plans(simulation: CheckedRun) -> Iterator[str]:
     """The running workers are exactly those of the serving jobs' plans: one for each shard, standby and mirror.
 
-    Only retired workers may run beside them.
+    Only idle workers may run beside them.
     """
     owned = [
         each for site in simulation.sites.values() for each in site.registry or () if isinstance(each, Coordinator)
@@ -552,16 +551,18 @@ def workers_are_those_of_plans(simulation: CheckedRun) -> Iterator[str]:
     there = Counter(
         (each.job.partition("/")[2], each.name)
         for each in simulation.floor.workers
-        if isinstance(each.loop, ServingLoop) and not _is_retired(simulation, each)
+        if isinstance(each.loop, ServingLoop) and not _is_idle(simulation, each)
     )
     yield from (f"job {job} has a worker at {name} that it does not use" for job, name in there - planned)
     yield from (f"job {job} has no worker at {name}" for job, name in planned - there)
 
 
-def _is_retired(simulation: CheckedRun, worker: SimulatedWorker) -> bool:
-    """Whether a worker has retired, and its time for that is not over."""
-    record = simulation.sites[worker.site].hosted(worker.job)
-    return bool(record and record.is_retired) and worker.now_s() - worker.renamed_s < RETIRED_S + LEASE_S
+def _is_idle(simulation: CheckedRun, worker: SimulatedWorker) -> bool:
+    """Whether a worker is idle, and its time for that is not over."""
+    site = simulation.sites[worker.site]
+    if (record := site.hosted(worker.job)) is None or site.process is None:
+        return False
+    return record.is_idle and site.process.time() - (record.orphaned_at or 0.0) < IDLE_S + LEASE_S
 
 
 def nothing_is_left(simulation: CheckedRun) -> Iterator[str]:

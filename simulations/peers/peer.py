@@ -23,12 +23,11 @@ from mesh.app.sleeping import serve_until_departure, stop_machine
 from mesh.common.address import outbound_address
 from mesh.config import PeerConfig
 from mesh.config.values import OFF
-from mesh.daemon.host.hosted import HostedJob
+from mesh.daemon.host.hosted import HostedJob, HostedJobs, OfJob
 from mesh.daemon.host.places import CONNECT_S
 from mesh.daemon.host.prefixes import SitePrefixes
 from mesh.daemon.host.speed_test import TEST_S
 from mesh.daemon.jobs.appointments import Appointments
-from mesh.daemon.jobs.ids import job_of_ring
 from mesh.daemon.network.relaying import RelayManager, keep_detours
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.power.sleep import Departure
@@ -143,18 +142,6 @@ class SimulatedSite:
     def owns(self, job: str) -> bool:
         """Whether the site's peer owns the job with this id."""
         return self.registry is not None and job in self.registry
-
-    def has_taken(self, job: str, former: str) -> bool:
-        """Whether the site's peer has taken a job over from a `former` owner."""
-        registry = self.registry
-        return registry is not None and job in registry and registry.get(job).job.ownership.taken_from == former
-
-    def _is_rightful(self, site: str, ring: str) -> bool:
-        """Whether a site has a ring's job, not only from its disk, and no other site has taken it over from there."""
-        job, sites = job_of_ring(ring), self._world.sites
-        registry = sites[site].registry
-        is_active = registry is not None and job in registry and not registry.get(job).job.ownership.dormant
-        return is_active and not any(other.has_taken(job, site) for other in sites.values())
 
     def start(self, *, rate: float = 1.0) -> None:
         """Start the peer."""
@@ -338,9 +325,8 @@ class SimulatedSite:
                 services,
                 guard=guard,
                 stale=self.stale.append,
-                # A job's owner may begin anew with parked workers, as with none.
-                hosts=lambda request: (job := control.load.jobs.find(request)) is not None and not job.parked,
-                owns=self._is_rightful,
+                uses=partial(_uses, control.load.jobs),
+                knows=lambda request: control.load.jobs.term(request) is not None,
             )
             await nursery.start(self._server.run)
             if switch is not None:
@@ -394,3 +380,9 @@ class SimulatedSite:
         with trio.move_on_after(CONNECT_S):
             await answered.wait()
         return reply
+
+
+def _uses(jobs: HostedJobs, request: OfJob) -> bool:
+    """Whether a request's ring has workers in use for the caller. Otherwise its epochs may begin anew."""
+    job = jobs.find(request)
+    return job is not None and not job.is_idle and job.epoch[1] == request.epoch.owner

@@ -95,8 +95,7 @@ def test_a_job_gets_its_worker_back_at_a_site_that_it_had_gone_on_without(tmp_pa
     path = shutil.copy(f"{SMOLLM}.Q4_1.gguf", tmp_path / "smol.gguf")
     device = ("cpu,threads=1,memory=2GiB",)
     sites = [SiteSpec("home", (DEVICE,)), SiteSpec("b", device), SiteSpec("c", device)]
-    # These KV caches make the worker large enough to retire.
-    constraints = {"context": 8192, "concurrency": 6, "stages": 1, "shards": 1, "rebalance": False}
+    constraints = {"stages": 1, "shards": 1, "rebalance": False}
     with Fleet(sites, identities=True, own_disks=True) as fleet:
         wait_converged(fleet, "home", WAIT_S)
         with mesh.connect(fleet.address("home")) as client:
@@ -108,7 +107,7 @@ def test_a_job_gets_its_worker_back_at_a_site_that_it_had_gone_on_without(tmp_pa
             assert ask().text == expected
             (second,) = job.refresh().plan.sites
             fleet.resume(first)
-            until(lambda: "retires" in fleet.log(first))
+            until(lambda: "is idle" in fleet.log(first))
             fleet.kill(second)
             assert ask().text == expected and job.refresh().plan.sites == (first,)
             assert {worker.pid for worker in fleet.workers(first)} == before

@@ -47,7 +47,7 @@ ASKED = {
     peer_pb2.StopRequest: lambda service, request: service.stop_request(request),
     peer_pb2.ReleaseRequest: lambda service, request: service.release(request),
     peer_pb2.EventsRequest: listen,
-    peer_pb2.InheritRequest: lambda service, request: service.inherit(request),
+    peer_pb2.PreVoteRequest: lambda service, request: service.pre_vote(request),
 }
 
 

@@ -1,6 +1,5 @@
 """What a peer does for the owners of jobs: admission by epoch and memory, and the lease."""
 
-from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -10,17 +9,12 @@ import pytest
 import trio
 import trio.lowlevel
 
-from mesh.daemon.host.leases import LEASE_S
+from mesh.daemon.host.worker_cache import LEASE_S
 from mesh.daemon.host.workers import PoolEvent
-from mesh.daemon.jobs.appointments import Appointment
-from mesh.daemon.jobs.ids import new_id
 from mesh.daemon.jobs.peers import LoadedShard
-from mesh.daemon.jobs.published import PublishedJob
 from mesh.errors import (
-    JobNotFound,
     ModelError,
     ModelMissing,
-    NotAllowed,
     PeerUnreachable,
     PlanError,
     RequestError,
@@ -188,84 +182,6 @@ async def test_only_ucx_to_a_site_of_the_trusted_fabric_is_unsealed(autojump_clo
         assert pool.connected[0].seal is sealed
 
 
-async def test_workers_end_when_nobody_listens_for_the_length_of_the_lease(autojump_clock):
-    async with serving() as (service, pool):
-        async with service.events(peer_pb2.EventsRequest(job="j", epoch=epoch(1))):
-            await service.prepare(prepare(), nothing)
-            await trio.sleep(10 * LEASE_S)
-            assert not pool.released
-        await trio.sleep(LEASE_S / 2)
-        assert not pool.released
-        await trio.sleep(LEASE_S * 2)
-        assert pool.released == [("owner/j", "cpu0")]
-        assert service.load.free_bytes()["cpu0"] == MEMORY
-
-
-@asynccontextmanager
-async def parked(job):
-    """A site with a worker of `job`, whose owner has published that it waits for capacity."""
-    async with serving() as (service, pool):
-        service.leases.owner_of = lambda job: ("owner", PublishedJob(state="recovering", epoch=1, waiting="a site"))
-        await service.prepare(prepare(job), nothing)
-        await trio.sleep(LEASE_S / 2)
-        yield service, pool
-
-
-async def test_a_worker_that_is_adopted_is_not_parked_again_for_stale_gossip(autojump_clock):
-    async with parked(job := new_id("owner")) as (service, pool):
-        assert service.load.spare.by_device() == {"cpu0": 600} and not service.load.spare.lent_bytes()
-        await service.prepare(prepare(job, counter=2), nothing)
-        await trio.sleep(LEASE_S / 2)
-        async with service.events(peer_pb2.EventsRequest(job=job, epoch=epoch(2))):
-            await trio.sleep(3 * LEASE_S)
-            assert not pool.released and pool.aborted == [(f"owner/{job}", (1, "owner"), "cpu0")]
-
-
-async def test_a_parked_worker_that_the_next_epoch_does_not_use_ends(autojump_clock):
-    async with parked(job := new_id("owner")) as (service, pool):
-        await service.prepare(prepare(job, counter=2, device="cpu1"), nothing)
-        async with service.events(peer_pb2.EventsRequest(job=job, epoch=epoch(2))):
-            await trio.sleep(2 * LEASE_S)
-            assert pool.released == [(f"owner/{job}", "cpu0")]
-
-
-async def test_an_owner_that_counts_an_epoch_again_gets_a_worker_with_only_its_weights(autojump_clock):
-    async with parked(job := new_id("owner")) as (service, pool):
-        await service.prepare(prepare(job, counter=1), nothing)
-        assert pool.forgotten == [(f"owner/{job}", "cpu0")] and len(pool.prepared) == 2 and not pool.released
-
-
-async def test_a_parked_worker_keeps_its_caches_for_a_later_epoch(autojump_clock):
-    async with parked(job := new_id("owner")) as (service, pool):
-        async with service.events(peer_pb2.EventsRequest(job=job, epoch=epoch(2))):
-            pass
-        await service.prepare(prepare(job, counter=2), nothing)
-        assert not pool.forgotten and not pool.released
-
-
-async def test_a_site_that_does_not_own_a_job_gets_none_of_its_parked_workers(autojump_clock):
-    async with parked(job := new_id("owner")) as (service, _):
-        async with service.events(peer_pb2.EventsRequest(job=job, epoch=peer_pb2.Epoch(counter=9, owner="other"))):
-            assert not service.load.jobs.of("other", job).reserved_bytes
-        assert service.load.jobs.of("owner", job).parked == {"cpu0"}
-
-
-async def test_a_former_owner_gets_no_worker_back_that_its_successor_has_just_taken(autojump_clock):
-    job = new_id("owner")
-    async with serving() as (service, _):
-        service.leases.owner_of = lambda job: ("owner", PublishedJob(state="ready", epoch=1))
-        await service.prepare(prepare(job), nothing)
-        service.load.jobs.inherit(job, "owner", "successor")
-        with pytest.raises(WorkerError, match="successor's now"):
-            await service.prepare(prepare(job, counter=2), nothing)
-
-
-async def test_a_worker_under_the_id_of_another_sites_job_is_not_parked(autojump_clock):
-    async with parked(job := new_id("victim")) as (_, pool):
-        await trio.sleep(LEASE_S)
-        assert pool.released == [(f"owner/{job}", "cpu0")]
-
-
 async def test_a_listener_that_returns_within_the_lease_keeps_the_workers(autojump_clock):
     async with serving() as (service, pool):
         async with service.events(peer_pb2.EventsRequest(job="j", epoch=epoch(1))):
@@ -273,14 +189,14 @@ async def test_a_listener_that_returns_within_the_lease_keeps_the_workers(autoju
         await trio.sleep(LEASE_S / 2)
         async with service.events(peer_pb2.EventsRequest(job="j", epoch=epoch(2))):
             await trio.sleep(10 * LEASE_S)
-            assert not pool.released
+            assert not pool.released and not service.load.spare.by_device()
 
 
 async def test_release_keeps_the_devices_that_the_next_plan_uses(autojump_clock):
     async with serving() as (service, pool):
         await service.prepare(prepare(device="cpu0"), nothing)
         await service.prepare(prepare(device="cpu1"), nothing)
-        await service.release(peer_pb2.ReleaseRequest(job="j", epoch=epoch(2), keep=["cpu1"]))
+        await service.release(peer_pb2.ReleaseRequest(job="j", epoch=epoch(2), keep=["cpu1"], ends=True))
         assert pool.released == [("owner/j", "cpu0")]
         assert service.load.free_bytes() == {"cpu0": 1000, "cpu1": 400}
 
@@ -296,7 +212,7 @@ async def test_an_owner_that_hangs_up_while_workers_end_leaves_none_and_no_memor
 
         pool.release = stuck
         with trio.move_on_after(2):
-            await service.release(peer_pb2.ReleaseRequest(job="j", epoch=epoch(2)))
+            await service.release(peer_pb2.ReleaseRequest(job="j", epoch=epoch(2), ends=True))
         assert sorted(pool.released) == ["cpu0", "cpu1"]
         assert service.load.free_bytes() == {"cpu0": MEMORY, "cpu1": MEMORY}
 
@@ -311,7 +227,7 @@ async def test_a_worker_that_begins_while_the_one_before_it_ends_has_its_memory(
 
         pool.release = slowly
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(service.release, peer_pb2.ReleaseRequest(job="j", epoch=epoch(2)))
+            nursery.start_soon(service.release, peer_pb2.ReleaseRequest(job="j", epoch=epoch(2), ends=True))
             await trio.sleep(1)
             await service.prepare(prepare(counter=2), nothing)
         assert pool.released == ["cpu0"]
@@ -334,7 +250,7 @@ async def test_everybody_who_waits_for_the_last_worker_is_told_that_it_has_ended
                 nursery.start_soon(service.load.idle)
                 nursery.start_soon(service.load.idle)
                 await trio.sleep(1)
-                await service.release(peer_pb2.ReleaseRequest(job="j", epoch=epoch(1)))
+                await service.release(peer_pb2.ReleaseRequest(job="j", epoch=epoch(1), ends=True))
 
 
 async def test_reports_go_to_the_listeners_of_their_job_alone(autojump_clock):
@@ -469,83 +385,6 @@ async def test_a_member_cannot_have_a_worker_or_this_peer_connect_to_a_machine_t
         assert "not on the machine of there" in await service.reach("there", b"tcp1...")
 
 
-# -- succession
-
-
-def appoints(job, owner, site, proof):
-    return (job, owner, site, proof) == ("j", "owner", "heir", Appointment("owner", ("heir",), b"", b"").packed())
-
-
-def inherit(site="heir", **changes):
-    appointment = Appointment("owner", ("heir",), b"", b"").packed()
-    return peer_pb2.InheritRequest(
-        **{"job": "j", "epoch": peer_pb2.Epoch(counter=2, owner=site), "appointment": appointment, **changes}
-    )
-
-
-async def test_a_successor_gets_the_workers_of_an_owner_that_is_gone_and_the_owner_does_not_get_them_back(
-    autojump_clock,
-):
-    async with serving(appoints=appoints) as (service, pool):
-        async with service.events(peer_pb2.EventsRequest(job="j", epoch=epoch(1))):
-            await service.prepare(prepare(), nothing)
-            with pytest.raises(RequestError, match="owner is not lost, it listens to here"):
-                await service.inherit(inherit())
-        await trio.sleep(LEASE_S / 2)
-        await service.inherit(inherit())
-        await service.inherit(inherit())  # its first answer was lost
-        theirs = peer_pb2.Epoch(counter=2, owner="heir")
-        async with service.events(peer_pb2.EventsRequest(job="j", epoch=theirs)) as events:
-            await trio.sleep(2 * LEASE_S)
-            assert pool.released == []
-            pool.send.send_nowait(PoolEvent("owner/j", peer_pb2.WorkerEvent(device="cpu0")))
-            assert "cpu0" in [(await anext(aiter(events))).device for _ in range(20)]
-            for request in (prepare(counter=9), peer_pb2.ReleaseRequest(job="j", epoch=epoch(9))):
-                with pytest.raises(WorkerError, match="job j of owner is heir's now"):
-                    await (service.release(request) if isinstance(request, peer_pb2.ReleaseRequest) else
-                           service.prepare(request, nothing))  # fmt: skip
-        await trio.sleep(2 * LEASE_S)
-        assert pool.released == [("owner/j", "cpu0")]
-        with pytest.raises(JobNotFound):
-            await service.inherit(inherit())
-        await service.prepare(prepare(), nothing)  # it may begin anew
-
-
-async def test_a_successor_gets_the_workers_of_an_owner_that_answers_nobody_although_its_connection_stands(
-    autojump_clock,
-):
-    async def hears(site):
-        return site != "owner"
-
-    async with (
-        serving(appoints=appoints, responds=hears) as (service, _),
-        service.events(peer_pb2.EventsRequest(job="j", epoch=epoch(1))) as events,
-    ):
-        await service.prepare(prepare(), nothing)
-        await service.inherit(inherit())
-        assert not [event async for event in events if event.device]
-
-
-async def test_an_owner_that_answers_keeps_its_workers_also_between_two_epochs(autojump_clock):
-    async with serving(appoints=appoints) as (service, _):
-        await service.prepare(prepare(), nothing)
-        with pytest.raises(RequestError, match="owner is not lost"):
-            await service.inherit(inherit(only_silent=True))
-        await service.prepare(prepare(counter=2), nothing)
-
-
-@pytest.mark.parametrize(
-    "changes", [{"site": "evil"}, {"job": "k"}, {"appointment": Appointment("other", ("heir",), b"", b"").packed()}]
-)
-async def test_whom_the_owner_did_not_appoint_gets_nothing(autojump_clock, changes):
-    async with serving(appoints=appoints) as (service, _):
-        await service.prepare(prepare(), nothing)
-        with pytest.raises(NotAllowed):
-            await service.inherit(inherit(**changes))
-        with pytest.raises(RequestError, match="the appointment is"):
-            await service.inherit(inherit(appointment=b""))
-
-
 async def test_requests_that_come_with_the_neighbours_begin_once_the_channels_are_open(autojump_clock):
     async with serving() as (service, pool):
         await service.prepare(prepare(), nothing)
@@ -614,6 +453,6 @@ async def test_a_worker_keeps_what_it_holds_while_the_owner_is_asked_where_a_mod
 async def test_a_delegation_that_comes_after_the_death_of_its_worker_is_refused(autojump_clock):
     async with serving() as (service, _):
         await service.prepare(prepare(), nothing)
-        service.load.jobs.of("owner", "j").forget_worker("cpu0")
+        service.load.jobs.by_name["owner/j"].forget_worker("cpu0")
         with pytest.raises(WorkerError, match="no worker in that epoch"):
             service.observe(peer_pb2.DelegateRequest(job="j", epoch=epoch(1)))

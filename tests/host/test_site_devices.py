@@ -55,23 +55,6 @@ def pair(**group):
     return site(*(replace(each, ggml_device=each.device.name.upper()) for each in gpus), local("cuda2", 24))
 
 
-@pytest.mark.parametrize(
-    ("owner", "had", "wanted", "displaced"),
-    [
-        ("former", {"cuda1": ()}, ("cuda0", ("cuda1",)), ["cuda1"]),
-        ("former", {"cuda0": ("cuda1",)}, ("cuda1", ()), ["cuda0"]),
-        ("former", {"cuda0": ("cuda1",)}, ("cuda0", ("cuda1",)), []),
-        ("former", {"cuda0": (), "cuda2": ("cuda3",)}, ("cuda0#1", ()), []),
-        ("present", {"cuda1": ()}, ("cuda0", ("cuda1",)), []),  # it serves while the group loads
-    ],
-)
-def test_a_former_owner_s_workers_make_way_where_a_group_forms_or_splits(owner, had, wanted, displaced):
-    shards = {slot: replace(STAGE, members=members, epoch=(1, owner)) for slot, members in had.items()}
-    job = HostedJob("x", shards=shards, reserved_bytes=dict.fromkeys(had, GIB))
-    slot, members = wanted
-    assert job.displaced_by(slot, replace(STAGE, members=members, epoch=(2, "present"))) == displaced
-
-
 def test_a_group_s_worker_takes_and_frees_memory_on_each_of_its_gpus():
     devices, first, second = pair()
     first.shards["cuda0"] = replace(STAGE, members=("cuda1",), member_bytes=15 * GIB, member_spare_bytes=GIB)
@@ -83,9 +66,9 @@ def test_a_group_s_worker_takes_and_frees_memory_on_each_of_its_gpus():
         devices.check_capacity(first, "cuda0", 16 * GIB)
         first.reserved_bytes["cuda0"] = 16 * GIB
     assert devices.free_bytes() == {"cuda0": 8 * GIB, "cuda1": 9 * GIB, "cuda2": 24 * GIB}
-    assert (first.spare_on("cuda1"), devices.parked_bytes(first, "cuda1")) == (GIB, 0)
-    first.parked.add("cuda0")
-    assert (first.spare_on("cuda1"), devices.parked_bytes(first, "cuda1")) == (0, 15 * GIB)
+    assert (first.spare_on("cuda1"), devices.idle_bytes(first, "cuda1")) == (GIB, 0)
+    first.is_idle = True
+    assert (first.spare_on("cuda1"), devices.idle_bytes(first, "cuda1")) == (0, 15 * GIB)
     first.forget_worker("cuda0")
     assert not devices.in_use()
 

@@ -250,9 +250,7 @@ async def test_a_ring_that_breaks_twice_drops_one_that_nobody_named(tmp_path, au
     async with far_job(tmp_path, {"small": (100 * MB, "c")}, **constraints) as (world, _, running):
         for expected in ("small", last):
             failure = peer_pb2.FailureEvent(reason="the worker ended")
-            world.peers["c"].report(
-                peer_pb2.WorkerEvent(device="cpu0", epoch=wire_epoch(running.job.epoch), failure=failure)
-            )
+            world.peers["c"].report(peer_pb2.WorkerEvent(device="cpu0", epoch=wire_epoch(running.job), failure=failure))
             await trio.sleep(60)
             assert (running.job.state, running.job.draft_name) == ("ready", expected)
         assert running.job.counter == 3
@@ -354,7 +352,7 @@ def near_cpus(world, shelf):
         def beat(steps, peer=peer, real=peer.beat):
             """Also speak for the worker that a migration starts beside the first."""
             real(steps)
-            epoch, alive = wire_epoch(world.coordinator.job.epoch), peer_pb2.AliveEvent(steps=steps)
+            epoch, alive = wire_epoch(world.coordinator.job), peer_pb2.AliveEvent(steps=steps)
             peer.report(peer_pb2.WorkerEvent(device="cpu0#1", epoch=epoch, alive=alive))
 
         peer.beat = beat

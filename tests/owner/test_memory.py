@@ -52,7 +52,7 @@ def test_claims_yield_in_one_order_however_they_are_listed(purpose, priority, ex
 class Device(RuleBasedStateMachine):
     """The claims on a device, against a model that has no clock: one queue for each kind, the next to go first."""
 
-    KINDS = ("spare", "parked", "unused task", "task", "replica", "model", "pinned", "modest", "submitted")
+    KINDS = ("spare", "idle worker", "unused task", "task", "replica", "model", "pinned", "modest", "submitted")
 
     def __init__(self):
         super().__init__()
@@ -61,7 +61,7 @@ class Device(RuleBasedStateMachine):
 
     def use(self, name, kind):
         self.now_s += 0.01
-        rank = {"spare": Rank.SPARE, "parked": Rank.PARKED}.get(kind, Rank.TASK if "task" in kind else Rank.JOB)
+        rank = {"spare": Rank.SPARE, "idle worker": Rank.IDLE}.get(kind, Rank.TASK if "task" in kind else Rank.JOB)
         priority = LOWEST if kind in ("replica", "model", "pinned") else -(kind == "modest")
         self.claims[name] = Claim(name, "a", priority, kind == "replica", False, kind == "pinned", self.now_s, rank)
         self.queues[kind].insert(0 if kind == "task" else len(self.queues[kind]), name)
@@ -101,10 +101,10 @@ class Device(RuleBasedStateMachine):
 
     @invariant()
     def everybody_gets_the_queues_in_their_order(self):
-        spare, parked, unused, tasks, replica, models, pinned, modest, submitted = self.queues.values()
+        spare, idle, unused, tasks, replica, models, pinned, modest, submitted = self.queues.values()
         loaded = sorted(replica + models, key=self.recent.__contains__) + pinned
-        free = spare + parked + unused + tasks
-        assert self.yielding(Purpose.TASK) == self.yielding(Purpose.TASK, 1, "b") == spare + parked + unused
+        free = spare + idle + unused + tasks
+        assert self.yielding(Purpose.TASK) == self.yielding(Purpose.TASK, 1, "b") == spare + idle + unused
         assert self.yielding(Purpose.TASK, 1) == self.yielding(Purpose.WORKER) == self.yielding(Purpose.GUEST) == free
         assert self.yielding(Purpose.OPTIONAL) == free + [each for each in loaded if each not in self.recent]
         assert self.yielding(Purpose.CONTEXT, 1) == self.yielding(Purpose.START, -1) == free + loaded

@@ -1,12 +1,9 @@
 """A job's rings: their ids, the plan that lists them, the order of their changes, and which gets a request."""
 
-import json
 from dataclasses import replace
 
 import pytest
 
-from mesh.common.codec import convert
-from mesh.daemon.jobs.published import DownRing, PublishedJob
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.listing import joined, split
 from mesh.daemon.owner.ranking import (
@@ -89,16 +86,6 @@ def test_a_move_for_speed_waits_for_a_ring_that_loads_but_not_for_one_that_is_st
 )
 def test_nothing_is_rented_for_redundancy_in_what_may_be_a_partition(silent_s, is_provisional, rents):
     assert may_rent_to_restore(silent_s=silent_s, is_provisional=is_provisional) == rents
-
-
-def test_a_host_reads_the_state_of_each_ring_from_its_jobs_entry():
-    entry = PublishedJob(state="ready", epoch=7, down={"j": DownRing(3, waits=True)})
-    assert convert(json.loads(json.dumps(entry.to_entry())), PublishedJob) == entry  # gossip takes only plain values
-    down = entry.of_ring("j")
-    assert (down.state, down.epoch, bool(down.waiting), entry.of_ring("j-r1").state) == ("recovering", 3, True, "ready")
-    alone = PublishedJob(state="recovering")
-    assert (alone.of_ring("j"), alone.of_ring("j-r1").state) == (alone, "ready")
-    assert PublishedJob().of_ring("j-r1").state == ""
 
 
 RING = RingFigures(token_s=0.01, prefill_token_s=0.0001, tokens_per_s=100)

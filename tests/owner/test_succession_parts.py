@@ -96,11 +96,11 @@ def test_whom_the_owner_appointed_may_take_its_place_and_nobody_else():
     job = new_id("a")
     shown = of("a").make(job, ["b", "c"])
     here = of("d")
-    assert here.appoints(job, "a", "b", shown) and here.prove(job, "b", [shown])
+    assert here.leads(job, "a", "b", [shown]) and here.prove(job, "b", [shown])
     assert here.prove(job, "a", None)
-    assert not here.appoints(job, "a", "evil", shown) and not here.prove(job, "evil", [shown])
-    assert not here.appoints(new_id("a"), "a", "b", shown)
-    assert not of("d", "another cluster").appoints(job, "a", "b", shown)
+    assert not here.leads(job, "a", "evil", [shown]) and not here.prove(job, "evil", [shown])
+    assert not here.leads(new_id("a"), "a", "b", [shown])
+    assert not of("d", "another cluster").leads(job, "a", "b", [shown])
     # What it signs itself, or in the owner's name.
     assert not here.prove(job, "evil", [of("evil").make(job, ["evil"])])
     forged = Appointments("a", "lab", FakeProver("evil"), lambda: b"certificate of a").make(job, ["evil"])
@@ -120,7 +120,7 @@ def test_a_job_that_changed_hands_twice_is_proven_by_both_owners():
 def test_any_other_bytes_prove_nothing(shown):
     job = "00000000ffff"
     assert not of("b").prove(job, "evil", shown)
-    assert not of("b").appoints(job, "a", "evil", shown)
+    assert not of("b").leads(job, "a", "evil", [shown])
 
 
 @pytest.mark.parametrize("successors", [5, None, [5], [["b"]], "b"])

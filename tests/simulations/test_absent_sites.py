@@ -38,7 +38,7 @@ def test_a_job_keeps_the_suspects_of_its_crashes_at_a_successor_and_after_a_rest
 
 
 def test_an_owner_that_restarts_without_its_record_lists_the_job_before_a_successor_has_it(monkeypatch):
-    claim_workers = Successor._claim_workers
+    claim_workers = Successor._pre_vote
 
     async def claim_late(*arguments, **options):
         await trio.sleep(10)
@@ -47,7 +47,7 @@ def test_an_owner_that_restarts_without_its_record_lists_the_job_before_a_succes
     def listed():
         return [(job.id, job.state, *job.names) for job in mesh.ask("a", lambda client: client.jobs())]
 
-    monkeypatch.setattr(Successor, "_claim_workers", claim_late)
+    monkeypatch.setattr(Successor, "_pre_vote", claim_late)
     with running() as mesh:
         job = mesh.submit(name="house")
         mesh.begin("wipe", 0.5, "a")

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from mesh.daemon.host.leases import LEASE_S
+from mesh.daemon.host.worker_cache import LEASE_S
 from mesh.daemon.owner.succession.successor import Successor
 from simulations.peers.tokens import tokens_of
 from tests.support.simulations.long_answers import PROMPT, TOKENS, long_answer, workers
@@ -106,7 +106,7 @@ def test_each_side_of_a_partition_answers_and_afterwards_one_owner_has_both_ring
         assert [ring.is_ready for ring in mesh.served().rings] == [True, True] and workers(mesh) == before
 
 
-def test_the_survivor_of_a_ring_is_parked_while_the_other_ring_serves():
+def test_the_survivor_of_a_ring_is_idle_while_the_other_ring_serves():
     with running("abcde") as mesh:
         job = two_rings(mesh, "bcde")
         before, (away, _) = workers(mesh), job.rings[1].plan.sites
@@ -133,7 +133,7 @@ def test_an_owner_that_restarts_without_a_successor_adopts_both_rings(monkeypatc
     async def never(*arguments, **options):
         await trio.sleep_forever()
 
-    monkeypatch.setattr(Successor, "_claim_workers", never)
+    monkeypatch.setattr(Successor, "_pre_vote", never)
     with running("abc", GIB) as mesh:
         job = two_rings(mesh, "bc")
         before = workers(mesh)

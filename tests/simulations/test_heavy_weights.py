@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from mesh.app import control_plane
-from mesh.daemon.host import leases
+from mesh.daemon.host import worker_cache
 from mesh.daemon.jobs import peers
 from mesh.daemon.jobs.fetch import nothing_to_fetch
 from mesh.daemon.network import calls
@@ -42,7 +42,7 @@ def test_an_answer_goes_on_when_a_lost_site_returns_before_its_replacement(fault
 
 
 def test_survivors_keep_their_workers_for_as_long_as_the_replacement_fetches(monkeypatch):
-    monkeypatch.setattr(leases, "PARKED_S", 8.0)
+    monkeypatch.setattr(worker_cache, "IDLE_S", 8.0)
     with heavy() as mesh:
         job = mesh.serve_on_a_and_b({"context": 2048, "concurrency": 1})
         times_s = mesh.stream(job)

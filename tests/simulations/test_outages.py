@@ -1,9 +1,8 @@
-"""An outage of a site that a job cannot do without costs its own length: the workers are parked, and then adopted."""
+"""An outage of a site that a job cannot do without costs its own length: the workers are idle, and then adopted."""
 
 import pytest
 
-from mesh.daemon.host.leases import LEASE_S, PARKED_S
-from mesh.daemon.host.retired import RETIRED_S
+from mesh.daemon.host.worker_cache import IDLE_S, LEASE_S
 from simulations.peers.tokens import tokens_of
 from tests.support.simulations.long_answers import PROMPT, TOKENS, long_answer, workers
 from tests.support.simulations.sites import running
@@ -51,11 +50,11 @@ def test_workers_stay_while_gossip_is_slow_to_give_up_an_owner_that_was_away_bef
         assert mesh.answers("b", mesh.served()) and workers(mesh) == before
 
 
-def test_parked_workers_end_after_some_minutes():
+def test_idle_workers_end_after_some_minutes():
     with running("ab") as mesh:
         mesh.submit()
-        mesh.begin("cut", PARKED_S + 40, "b")
-        mesh.wait(PARKED_S - 10)
+        mesh.begin("cut", IDLE_S + 40, "b")
+        mesh.wait(IDLE_S - 10)
         assert len(workers(mesh)) == 2
         mesh.wait(45)
         assert not workers(mesh)
@@ -68,29 +67,29 @@ def test_workers_stay_as_long_for_an_owner_that_was_stopped_as_for_a_lost_one():
         (host,) = set("bcd") - set(job.successors.sites)
         before = workers(mesh, host)
         for site in job.successors.sites:
-            mesh.begin("freeze", PARKED_S - 60, site)
+            mesh.begin("freeze", IDLE_S - 60, site)
         mesh.stop("a", "leave")
-        mesh.wait(PARKED_S - 70)
+        mesh.wait(IDLE_S - 70)
         assert workers(mesh, host) == before
         mesh.start("a")
         assert mesh.answers("a", mesh.served())
 
 
-def test_another_job_takes_the_memory_of_parked_workers():
+def test_another_job_takes_the_memory_of_idle_workers():
     with running("abc") as mesh:
         first = mesh.submit({"sites": ["a", "b"]})
         mesh.begin("freeze", 60, "b")
         mesh.wait(LEASE_S + 2)
-        (parked,) = workers(mesh, "a")
+        (idle,) = workers(mesh, "a")
         second = mesh.ask("a", lambda client: client.submit("toy", "auto", {"sites": ["a", "c"]}))
         mesh.until(lambda: any(job.id == second.id and job.is_ready for job in mesh.jobs()), within_s=10)
-        assert parked not in workers(mesh)
+        assert idle not in workers(mesh)
         mesh.cancel("a", second)
         mesh.wait(55)
         assert mesh.served().id == first.id and mesh.answers("a", first)
 
 
-def test_a_pause_ends_parked_workers_at_once():
+def test_a_pause_ends_idle_workers_at_once():
     with running("ab") as mesh:
         job = mesh.submit()
         mesh.begin("freeze", 20, "b")
@@ -113,7 +112,7 @@ def test_a_site_that_returns_frees_the_workers_of_a_job_that_needs_them_no_more(
         assert workers(mesh, lost) and lost not in job.plan.sites
         if ends:
             mesh.cancel("a", job)
-        mesh.until(lambda: not workers(mesh, lost), within_s=30 if ends else 30 + int(RETIRED_S))
+        mesh.until(lambda: not workers(mesh, lost), within_s=30 if ends else 30 + int(IDLE_S))
         mesh.wait(5)
 
 

@@ -10,7 +10,9 @@ from typing import Protocol
 
 import trio
 
-from mesh.errors import FENCED, RequestError, WorkerError
+from mesh.daemon.jobs.ids import id_is_of, job_of_ring
+from mesh.daemon.jobs.terms import Term, origin_of, term_of
+from mesh.errors import FENCED, WorkerError
 from mesh.protocol.assignment import Assignment
 from mesh.wire.v1 import peer_pb2
 from topology.plan import device_of
@@ -29,9 +31,9 @@ class OfJob(Protocol):
 
 @dataclass
 class HostedJob:
-    """This peer's record of one hosted job."""
+    """This peer's record of one ring or training, or of a worker that has left its ring."""
 
-    #: `OWNER/JOB`, with the owner that first deployed the job here.
+    #: `ORIGIN/RING`, with the site that created the job. So no site can reach another's workers by using its ids.
     name: str
     #: The latest epoch, which names the current owner.
     epoch: Epoch = (0, "")
@@ -39,17 +41,11 @@ class HostedJob:
     #: Further readers of the workers' events, within the present epoch. They do not keep the workers alive.
     observers: set[trio.MemorySendChannel[peer_pb2.WorkerEvent]] = field(default_factory=set)
     orphaned_at: float | None = None
-    #: The epoch that the workers had when this site, as their owner, yielded the job.
-    yielded_epoch: tuple[int, str] | None = None
-    #: The last epoch in which gossip has shown the claim of the workers' owner.
-    claimed_epoch: tuple[int, str] | None = None
-    #: Whether gossip has proved that the site which deployed the workers owned the job, although it did not create it.
-    is_proven: bool = False
-    #: Whether the record only holds a worker that has left its ring: see `mesh.daemon.host.retired`.
-    is_retired: bool = False
-    #: The slots whose workers are parked, and when the job last seemed to need them: see `mesh.daemon.host.leases`.
-    parked: set[str] = field(default_factory=set)
-    needed_at: float = -math.inf
+    #: See `mesh.daemon.host.worker_cache` for these three: whether its workers are idle, when their job last seemed to
+    #: go on, and whether they have left their ring and still do its work.
+    is_idle: bool = False
+    wanted_at: float = -math.inf
+    computes: bool = False
     reserved_bytes: dict[str, int] = field(default_factory=dict)
     #: The part of each worker's `reserved_bytes` that may be reclaimed.
     spare_bytes: dict[str, int] = field(default_factory=dict)
@@ -68,14 +64,18 @@ class HostedJob:
         return self.name.partition("/")[2]
 
     @property
-    def first_owner(self) -> str:
-        """The site that first deployed the job here."""
-        return self.name.partition("/")[0]
+    def origin(self) -> str:
+        """The site that created the job."""
+        return self.name.partition("/")[0].partition("~")[0]
+
+    @property
+    def key(self) -> tuple[str, str]:
+        """The origin and the id of its job."""
+        return self.origin, job_of_ring(self.id)
 
     def forget_worker(self, slot: str) -> None:
         """Free the reservation of a worker that has ended."""
         self.reserved_bytes.pop(slot, None)
-        self.parked.discard(slot)
 
     def enter(self, epoch: Epoch) -> None:
         """Obey this epoch from now on."""
@@ -83,11 +83,11 @@ class HostedJob:
             self.end_observers()
         self.epoch = epoch
 
-    def forget_epoch(self) -> None:
-        """Admit any epoch of the present owner, as for a job that has no workers yet."""
-        self.enter((0, self.epoch[1]))
-        self.subscribed_epoch, self.yielded_epoch = (0, ""), None
-        self.shards = {slot: shard.changed(epoch=(0, "")) for slot, shard in self.shards.items()}
+    def begin_anew(self, owner: str, now: float) -> None:
+        """Admit any epoch of `owner`, as for a ring that has no workers yet."""
+        self.enter((0, owner))
+        self.unsubscribe_all(now)
+        self.subscribed_epoch, self.is_idle = (0, ""), False
 
     def emit(self, event: peer_pb2.WorkerEvent) -> None:
         """Send a worker's event to the listeners, and to the observers that still read."""
@@ -121,8 +121,8 @@ class HostedJob:
             await self._subscribed.wait()
 
     def spare_on(self, device: str) -> int:
-        """The reclaimable bytes in the KV caches of this job's workers on a device, but for parked workers."""
-        return sum(self.spare_in(slot, device) for slot in self.reserved_bytes.keys() - self.parked)
+        """The reclaimable bytes in the KV caches of this job's workers on a device, unless they are idle."""
+        return 0 if self.is_idle else sum(self.spare_in(slot, device) for slot in self.reserved_bytes)
 
     def spare_in(self, slot: str, device: str) -> int:
         """The reclaimable bytes in the KV cache of a slot's worker on a device."""
@@ -134,19 +134,6 @@ class HostedJob:
     def devices_of(self, slot: str) -> tuple[str, ...]:
         """The devices on which a slot's worker computes: its own, and the others of its GPU group."""
         return (device_of(slot), *(self.shards[slot].members if slot in self.shards else ()))
-
-    def displaced_by(self, slot: str, then: Assignment) -> list[str]:
-        """The workers of a former owner that share a GPU with a slot's next shard `then`, where either is a GPU group.
-
-        The present owner could not release them before it had them, and no plan has both.
-        """
-        devices = {device_of(slot), *then.members}
-        return [
-            other
-            for other, shard in self.shards.items()
-            if other != slot and other in self.reserved_bytes and shard.epoch[1] != then.epoch[1]
-            if (shard.members or then.members) and devices.intersection(self.devices_of(other))
-        ]
 
     def while_loading(self, slot: str, then: Assignment) -> Assignment:
         """A slot's next shard `then`, with the KV caches that a shrinking GPU group keeps until it has loaded."""
@@ -176,66 +163,62 @@ class HostedJob:
 
 
 class HostedJobs:
-    """The registry of hosted jobs, by name. `site` is this peer's name, for error messages."""
+    """The records of all rings and trainings, and each job's term. `site` is this peer's name, for error messages."""
 
     def __init__(self, site: str) -> None:
         self._site = site
         self.by_name: dict[str, HostedJob] = {}
-        #: Jobs taken over by a successor, keyed by `SUCCESSOR/JOB`.
-        self._inherited: dict[str, HostedJob] = {}
+        #: By the origin and the id of each job that has a record.
+        self._terms: dict[tuple[str, str], Term] = {}
 
     def __iter__(self) -> Iterator[HostedJob]:
         return iter(list(self.by_name.values()))
 
     def find(self, request: OfJob) -> HostedJob | None:
-        """Look up the hosted job that an RPC request refers to."""
-        return self.of(request.epoch.owner, request.job)
+        """Look up the record of a request's ring, whoever holds its job."""
+        return self.by_name.get(_name(request))
 
-    def of(self, owner: str, job: str) -> HostedJob | None:
-        """Look up a job by its id and its current or former owner."""
-        name = f"{owner}/{job}"
-        return self._inherited.get(name) or self.by_name.get(name)
+    def of_job(self, request: OfJob) -> list[HostedJob]:
+        """The records of all rings of a request's job."""
+        key = _key(request)
+        return [job for job in self if job.key == key]
 
-    def of_ring(self, ring: str) -> list[HostedJob]:
-        """The records with workers of a ring, under any owner."""
-        return [job for job in self if job.id == ring and job.reserved_bytes and not job.is_retired]
+    def term(self, request: OfJob) -> Term | None:
+        """The term that this site obeys for a request's job; None if the job has no record."""
+        return self._terms.get(_key(request))
+
+    def terms(self) -> dict[str, Term]:
+        """The terms by job id. Any site can deploy under any id, so those of other origins are left out."""
+        return {job: term for (origin, job), term in self._terms.items() if id_is_of(job, origin)}
+
+    def obey(self, request: OfJob, now: float) -> None:
+        """Enter a request's term, once `mesh.daemon.host.fencing` has accepted it. The ring gets a record."""
+        key, wanted, name = _key(request), term_of(request.epoch), _name(request)
+        held = self._terms.get(key, wanted)
+        self._terms[key] = max(held, wanted)
+        for job in self.of_job(request) if held.holder != wanted.holder else ():
+            job.unsubscribe_all(job.orphaned_at or now)
+        self.by_name.setdefault(name, HostedJob(name, (0, wanted.holder), orphaned_at=now))
 
     def drop(self, job: HostedJob) -> None:
-        """Remove a job from the registry."""
+        """Remove a record, and with its job's last record the term."""
         job.end_observers()
         if self.by_name.get(job.name) is job:  # else the job has begun anew while its workers ended
             del self.by_name[job.name]
-        self._inherited = {name: other for name, other in self._inherited.items() if other is not job}
+        if not any(other.key == job.key for other in self):
+            self._terms.pop(job.key, None)
 
-    def inherit(self, job: str, former: str, owner: str) -> HostedJob | None:
-        """Transfer a job from its `former` owner to the successor `owner`.
+    def admit(self, request: OfJob) -> HostedJob:
+        """Check a request's owner and epoch, and return its ring's record.
 
-        Returns None if `former` has no such job here, or `owner` already owns the job. Raises RequestError if another
-        successor has taken over.
+        Raises WorkerError if the job has another holder, the epoch is stale, or the ring is unknown. None of these is
+        the fault of a user's request.
         """
-        found = self.of(former, job)
-        if found is None or found.epoch[1] == owner:
-            return None
-        if found.epoch[1] != former:
-            raise RequestError(f"job {job} of {former} is {found.epoch[1]}'s now")
-        found.enter((found.epoch[0], owner))
-        self._inherited[f"{owner}/{job}"] = found
-        return found
-
-    def admit(self, request: OfJob, now: float, *, begins: bool = False) -> HostedJob:
-        """Check a request's owner and epoch, and return the job's record. With `begins`, a missing record is created.
-
-        Raises WorkerError if the job has another owner now, the epoch is stale, or the job is unknown and `begins` is
-        false. None of these is the fault of a user's request.
-        """
-        name, epoch = _name(request), (request.epoch.counter, request.epoch.owner)
-        job = self.find(request)
-        if job is None:
-            if not begins:
-                raise WorkerError(f"{self._site} has no worker for job {request.job} of {epoch[1]}; prepare it first")
-            job = self.by_name[name] = HostedJob(name, epoch, orphaned_at=now)
-        if job.epoch[1] != epoch[1]:
-            raise WorkerError(f"job {request.job} of {epoch[1]} is {job.epoch[1]}'s now", reason=FENCED)
+        job, term, epoch = self.find(request), self.term(request), (request.epoch.counter, request.epoch.owner)
+        if term is not None and term.holder != epoch[1]:
+            raise WorkerError(f"job {request.job} of {epoch[1]} is {term.holder}'s now", reason=FENCED)
+        if job is None or job.epoch[1] != epoch[1]:
+            raise WorkerError(f"{self._site} has no worker for job {request.job} of {epoch[1]}; prepare it first")
         if epoch < job.epoch:
             raise WorkerError(
                 f"job {request.job}: epoch {epoch[0]} of {epoch[1]} is over, {self._site} obeys {job.epoch[0]}",
@@ -254,5 +237,8 @@ class HostedJobs:
 
 
 def _name(request: OfJob) -> str:
-    """The key of a request's job in this peer's registry: "OWNER/JOB_ID"."""
-    return f"{request.epoch.owner}/{request.job}"
+    return f"{origin_of(request.epoch)}/{request.job}"
+
+
+def _key(request: OfJob) -> tuple[str, str]:
+    return origin_of(request.epoch), job_of_ring(request.job)

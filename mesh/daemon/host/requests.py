@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 from mesh.common.codec import convert, decode
 from mesh.daemon.host.prefixes import MAX_ENTRY_BYTES, MAX_PATHS
 from mesh.daemon.host.weights.sharing import KEY_BYTES
-from mesh.daemon.jobs.appointments import MAX_APPOINTMENT_BYTES
+from mesh.daemon.jobs.appointments import MAX_APPOINTMENT_BYTES, MAX_APPOINTMENTS
 from mesh.errors import NotAllowed, RequestError
 from mesh.gossip.config import MAX_COUNTER, MAX_STREAM_BYTES
 from mesh.models.head_files import MAX_LAYERS, MAX_TAPS
@@ -63,6 +63,7 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         "users": FieldBounds(1, 128, free=True, max_items=256),
         "guests": FieldBounds(1, 128, free=True, max_items=256),
         "keep": FieldBounds(1, 64, max_items=1024),
+        "suspect": FieldBounds(0, 64),
         "failed_group": FieldBounds(0, 64),
         "group_failure": FieldBounds(0, 1024, free=True),
         "request": FieldBounds(1, 128),
@@ -71,10 +72,10 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         "site": _NAME,
         "other": _NAME,
         "via": FieldBounds(0, 63),
-        "appointment": FieldBounds(1, MAX_APPOINTMENT_BYTES),
-        "only_silent": FieldBounds(0, 1),
+        "predecessor": FieldBounds(0, 63),
+        "appointments": FieldBounds(1, MAX_APPOINTMENT_BYTES, max_items=MAX_APPOINTMENTS),
         "only_idle": FieldBounds(0, 1),
-        "may_retire": FieldBounds(0, 1),
+        "ends": FieldBounds(0, 1),
         "here": FieldBounds(0, 1),
         "wants_weights": FieldBounds(0, 1),
         "preparing": FieldBounds(0, 1),
@@ -112,6 +113,7 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         "sample": FieldBounds(0, MAX_SAMPLE_BYTES),
         # numbers
         "counter": FieldBounds(0, MAX_COUNTER),
+        "term": FieldBounds(0, MAX_COUNTER),
         "version": FieldBounds(0, MAX_COUNTER),
         "offset": FieldBounds(0, MAX_ENTRY_BYTES),
         "rank": FieldBounds(0, 1023),

@@ -1,11 +1,7 @@
 """The host's service for job owners: runs their workers and forwards the workers' events.
 
-An owner's subscription to a job's events acts as a lease on the workers: `mesh.daemon.host.leases` says what happens
-without it. A successor that the owner appointed can take the workers over (`mesh.daemon.owner.succession`).
-
-A job belongs to the site that deployed it here: the owner in each request's epoch, which must be the authenticated
-caller (`mesh.daemon.host.requests`). Owners choose their job ids, so a job is identified by owner and id. A request
-never affects another owner's job, whatever id or counter it contains.
+`mesh.daemon.host.fencing` says whom the site obeys, and `mesh.daemon.host.worker_cache` what becomes of the workers
+that no ring uses. The owner in each request's epoch must be the authenticated caller (`mesh.daemon.host.requests`).
 """
 
 from __future__ import annotations
@@ -22,8 +18,8 @@ import trio
 
 from mesh.common.concurrency import first_of
 from mesh.daemon.host.event_batches import with_joined_tokens
+from mesh.daemon.host.fencing import Fencing
 from mesh.daemon.host.hosted import HostedJob, OfJob
-from mesh.daemon.host.leases import LEASE_S, Leases
 from mesh.daemon.host.links import WorkerLinks
 from mesh.daemon.host.loading import Loader
 from mesh.daemon.host.prefixes import SitePrefixes
@@ -31,7 +27,7 @@ from mesh.daemon.host.requests import read_assignment
 from mesh.daemon.host.site_devices import placed
 from mesh.daemon.host.site_load import SiteLoad
 from mesh.daemon.host.supervisor import WorkerSupervisor
-from mesh.daemon.host.takeovers import Takeovers
+from mesh.daemon.host.worker_cache import LEASE_S, WorkerCache
 from mesh.daemon.host.workers import WorkerPool
 from mesh.daemon.jobs.drafts import FILES
 from mesh.daemon.jobs.peers import LoadedShard, ProgressListener, unheard
@@ -58,7 +54,7 @@ class PeerService:
         supervisor: WorkerSupervisor,
         loader: Loader,
         links: WorkerLinks,
-        takeovers: Takeovers,
+        fencing: Fencing,
         displace: Callable[[peer_pb2.DisplaceRequest], Awaitable[None]],
         prefixes: SitePrefixes | None = None,
         read_prefix: Callable[[str, peer_pb2.PrefixPiece], Awaitable[bytes]] | None = None,
@@ -70,11 +66,11 @@ class PeerService:
         self._supervisor = supervisor
         self._loader = loader
         self._links = links
-        self._takeovers = takeovers
+        self._fencing = fencing
         self._displace = displace
         #: Whether the machine's owner has taken the devices back. No worker starts meanwhile.
         self.is_paused = False
-        self.leases = Leases(load, pool, supervisor)
+        self.cache = WorkerCache(load, pool, supervisor)
         self.inventory = supervisor.inventory
 
     async def drain(self) -> None:
@@ -82,7 +78,7 @@ class PeerService:
 
         An owner that has migrated its job away does not return for the old workers, so leases expire at once.
         """
-        self.leases.lease_s, self.leases.may_park = 0.0, False
+        self.cache.lease_s, self.cache.is_open = 0.0, False
         await self.load.idle()
 
     async def vacate(self, why: str = "is paused") -> None:
@@ -100,8 +96,7 @@ class PeerService:
         fails.
         """
         self._check_open()
-        await self.leases.hand_over(request)
-        job = self._admit(request, begins=True)
+        job = await self._begin(request)
         if request.workload == FILES:
             await self._fetch(request, job, progress)
             return LoadedShard({FILES: b""})  # an event with addresses ends the call
@@ -114,7 +109,6 @@ class PeerService:
             reserve = partial(self._reserved_for_workload, request, job, progress)
             return await self._supervisor.workload(request.workload).prepare(request, job, reserve, progress)
         assignment = read_assignment(request.assignment, job.name, job.epoch)
-        job.parked.discard(request.device)
         host = next((each for each in self.load.devices if each.device.name == local.device.host), None)
         own = self._loader.place(assignment, local, host)
         own = replace(own, ggml_members=self.load.capacity.members(request.device, own))
@@ -122,26 +116,19 @@ class PeerService:
         if request.grows:
             memory_bytes += job.given_up_bytes(request.device, own)
 
-        def reuse() -> None:
-            if not request.grows and self.load.jobs.find(request) is job and job.epoch == own.epoch:
-                self.leases.reuse_worker(job, request.device, own)
-
-        reuse()
-        if await self.leases.wait_for_claim(job, request.device, own):
-            job = self._admit(request)
-            reuse()
-        for slot in job.displaced_by(request.device, own):
-            await self._supervisor.end_worker(job, slot)
+        if not request.grows:
+            self.cache.adopt(request, job, own)
+            await self.cache.make_slot(job, request.device)
             job = self._admit(request)
         demands = {} if request.grows else self.load.capacity.demands(job, request.device, own)
         for slot, needed in {request.device: memory_bytes, **demands}.items():
             if needed > self.load.capacity.room_bytes(job, slot):  # an owner does not wait for a slow release
                 await self._supervisor.wait_for_exits(slot)
-                job = self._admit(request, begins=True)
+                job = await self._begin(request)
         for other, needed in demands.items():
             await self.load.spare.make_space(job, other, needed, progress)
             job = self._admit(request)
-        await self._make_space(request, job, request.device, memory_bytes, progress, reuse=reuse)
+        await self._make_space(request, job, request.device, memory_bytes, progress)
         loading = job.while_loading(request.device, own)
         if not request.grows:
             job.shards[request.device] = loading
@@ -162,7 +149,7 @@ class PeerService:
         return loaded
 
     def _check_open(self) -> None:
-        if not self.leases.lease_s:
+        if not self.cache.lease_s:
             raise PeerUnreachable(f"{self.site} is leaving the mesh")
         if self.is_paused:
             raise PlanError(f"{self.site} is paused")
@@ -213,14 +200,12 @@ class PeerService:
         slot: str,
         memory_bytes: int,
         progress: ProgressListener,
-        *,
-        reuse: Callable[[], None] = lambda: None,
     ) -> None:
         """Wait until other jobs have released enough spare memory for a worker.
 
         Raises PlanError on timeout, and WorkerError if the epoch has ended meanwhile.
         """
-        has_waited = await self.load.spare.make_space(job, slot, memory_bytes, progress, reuse)
+        has_waited = await self.load.spare.make_space(job, slot, memory_bytes, progress)
         if has_waited and self._admit(request) is not job:
             raise WorkerError(f"job {request.job} has ended at {self.site} while it waited for memory")
 
@@ -251,7 +236,7 @@ class PeerService:
                 await self.start_request(each)
 
     async def _prepare_shard(self, request: peer_pb2.ConnectRequest) -> None:
-        job = self._admit(request)
+        job = await self._begin(request)
         await self.prepare(
             peer_pb2.PrepareRequest(
                 job=request.job, epoch=request.epoch, device=request.device, assignment=request.shard
@@ -288,26 +273,23 @@ class PeerService:
 
     def drop_prefixes(self) -> None:
         """Have the rings with workers here drop their prefixes. Only a ring's first stage can, so its owner is told."""
+        self.cache.drop_caches()
         for job in self.load.jobs:
             for listener in list(job.listeners):
                 listener.send_nowait(peer_pb2.WorkerEvent(drop_prefixes=True))
 
     async def release(self, request: peer_pb2.ReleaseRequest) -> None:
-        """Stop or retire the job's local workers, except those on the devices in `request.keep`."""
-        if self.load.jobs.find(request) is None:
+        """Let a ring's local workers go, except those on the devices in `request.keep`."""
+        if self.load.jobs.term(request) is None:
             return
-        job = self._admit(request)
+        job = await self._begin(request)
         if (shard := job.shards.get(request.failed_group)) is not None and shard.members:
             self.load.capacity.note_group_failure(request.failed_group, shard, request.group_failure)
-        kept = frozenset(request.keep)
-        if request.may_retire:
-            self.leases.retire(job, job.reserved_bytes.keys() - kept)
-            kept = kept or self.leases.park_loading(job)
-        await self._supervisor.end_job(job, kept)
+        await self.cache.release(request, job)
 
-    async def inherit(self, request: peer_pb2.InheritRequest) -> None:
-        """Make the caller the owner of a job whose previous owner is lost. Raises as `Takeovers.inherit`."""
-        await self._takeovers.inherit(request)
+    async def pre_vote(self, request: peer_pb2.PreVoteRequest) -> None:
+        """Return if the caller may take over a job whose owner is lost. Raises as `Fencing.pre_vote`."""
+        await self._fencing.pre_vote(request)
 
     async def drop_revoked(self, site: str) -> None:
         """A site's key was revoked: end its jobs here, and all channels to its workers."""
@@ -359,8 +341,7 @@ class PeerService:
     @asynccontextmanager
     async def events(self, request: peer_pb2.EventsRequest) -> AsyncIterator[AsyncIterator[peer_pb2.WorkerEvent]]:
         """Subscribe to the events of the job's local workers. The subscription keeps the workers alive."""
-        await self.leases.hand_over(request)
-        job = self._admit(request, begins=True)
+        job = await self._begin(request)
         send, receive = trio.open_memory_channel[peer_pb2.WorkerEvent](math.inf)
         job.subscribe(send)
         try:
@@ -369,7 +350,7 @@ class PeerService:
         finally:
             job.listeners.discard(send)
             if not job.listeners:
-                job.orphaned_at = trio.current_time()
+                job.orphaned_at = job.orphaned_at or trio.current_time()
 
     def observe(self, request: OfJob) -> trio.MemoryReceiveChannel[peer_pb2.WorkerEvent]:
         """The events of a job's workers until its epoch or a worker ends. Raises WorkerError if it has none here."""
@@ -392,11 +373,11 @@ class PeerService:
     async def run(self) -> None:
         """Forward the workers' events, and enforce their leases. Runs until cancelled."""
         async with trio.open_nursery() as nursery:
-            self.load.spare.end_parked = lambda job, slots: nursery.start_soon(self.leases.end_parked, job, slots)
+            self.load.spare.end_idle = lambda job, slots: nursery.start_soon(self.cache.end_idle, job, slots)
             nursery.start_soon(self._supervisor.forward_events, nursery)
-            nursery.start_soon(self._watch_leases, nursery)
+            nursery.start_soon(self._watch_leases)
 
-    async def _watch_leases(self, nursery: trio.Nursery) -> None:
+    async def _watch_leases(self) -> None:
         workers = self.inventory()
         while True:
             await trio.sleep(LEASE_S / 5)
@@ -407,7 +388,16 @@ class PeerService:
                 for listener in list(job.listeners):
                     # Send a heartbeat even if no worker runs yet: silence must mean that the peer is gone.
                     listener.send_nowait(peer_pb2.WorkerEvent(alive=peer_pb2.AliveEvent()))
-                await self.leases.enforce(job, nursery)
+                await self.cache.expire(job)
 
-    def _admit(self, request: OfJob, *, begins: bool = False) -> HostedJob:
-        return self.load.jobs.admit(request, trio.current_time(), begins=begins)
+    async def _begin(self, request: OfJob) -> HostedJob:
+        """Admit a request that may be the first of its term or of its ring here."""
+        before = self.load.jobs.term(request)
+        await self._fencing.claim(request)
+        self.cache.begin_epoch(request)
+        if self.load.jobs.term(request) != before:
+            self.load.notify()
+        return self._admit(request)
+
+    def _admit(self, request: OfJob) -> HostedJob:
+        return self.load.jobs.admit(request)

@@ -145,20 +145,19 @@ class SiteDevices:
 
     def spare_of(self, job: HostedJob, slot: str) -> dict[str, int]:
         """The part of `bytes_of` that is published as free, without zeros."""
-        if slot in job.parked:
+        if job.is_idle:
             return self.bytes_of(job, slot)
         shared = (local.device.name for local in self if not local.device.exclusive)
         devices = set(job.devices_of(slot)).intersection(shared)
         return {device: size for device in sorted(devices) if (size := job.spare_in(slot, device))}
 
-    def parked_bytes(self, job: HostedJob, name: str) -> int:
-        """The memory that a job's parked workers hold on a device, wherever they run."""
-        own = (job.reserved_bytes[slot] for slot in job.parked if device_of(slot) == name)
-        return sum(own) + sum(self._elsewhere(job, slot).get(name, 0) for slot in job.parked)
+    def idle_bytes(self, job: HostedJob, name: str) -> int:
+        """The memory that a record's idle workers hold on a device, wherever they run."""
+        return sum(self.bytes_of(job, slot)[name] for slot in self.idle_on(job, name))
 
-    def parked_on(self, job: HostedJob, name: str) -> frozenset[str]:
-        """The slots of a job's parked workers that hold memory on a device."""
-        return frozenset(slot for slot in job.parked if device_of(slot) == name or name in self._elsewhere(job, slot))
+    def idle_on(self, job: HostedJob, name: str) -> frozenset[str]:
+        """The slots of a record's idle workers that hold memory on a device."""
+        return frozenset(slot for slot in job.reserved_bytes if job.is_idle and name in self.bytes_of(job, slot))
 
     def demands(self, job: HostedJob, slot: str, shard: Assignment) -> dict[str, int]:
         """The bytes that a job needs on other devices for a `shard` in a slot, each to compare with `room_bytes`.

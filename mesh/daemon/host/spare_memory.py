@@ -1,8 +1,8 @@
 """Reclaims the spare memory that jobs took by default (`topology.cache_size`) when another job or a task needs it.
 
-The site publishes spare memory as free, so planners of any release count on it. A new worker or task that needs the
+The site publishes spare memory as free, so planners count on it. A new worker or task that needs the
 memory waits, while the owners of the jobs that hold it get a `ReclaimEvent` each second and shrink their KV caches.
-The memory of parked workers (`mesh.daemon.host.leases`) is spare too. `mesh.daemon.jobs.memory` has the order.
+The memory of idle workers (`mesh.daemon.host.worker_cache`) is spare too. `mesh.daemon.jobs.memory` has the order.
 """
 
 from __future__ import annotations
@@ -43,20 +43,20 @@ class SpareMemory:
         self._devices = devices
         #: Returns the bytes that tasks hold or wait for, by device.
         self.of_tasks: Callable[[], Mapping[str, int]] = dict
-        #: Begins to end the parked workers in some slots of a job.
-        self.end_parked: Callable[[HostedJob, frozenset[str]], None] = lambda job, slots: None
+        #: Begins to end the idle workers in some slots of a job.
+        self.end_idle: Callable[[HostedJob, frozenset[str]], None] = lambda job, slots: None
         self._tasks_bytes: Mapping[str, int] = {}
 
     def lent_bytes(self) -> dict[str, int]:
         """The bytes on each device that are published as free but used by tasks or jobs' spare KV caches. Omits
-        zeros, and parked workers.
+        zeros, and idle workers.
         """
         shared = (local.device.name for local in self._devices if not local.device.exclusive)
         caches = {name: sum(job.spare_on(name) for job in self._jobs) for name in shared}
         return dict(Counter(caches) + Counter(self._tasks_bytes))
 
     def by_device(self) -> dict[str, int]:
-        """The bytes that can be reclaimed from jobs' KV caches and parked workers, by device.
+        """The bytes that can be reclaimed from jobs' KV caches and idle workers, by device.
 
         Omits devices with none, and devices that only one process can open.
         """
@@ -66,7 +66,7 @@ class SpareMemory:
 
     def _holders(self, device: str) -> dict[str, int]:
         """The bytes that can be reclaimed from each job on a device, by job name."""
-        found = {job.name: job.spare_on(device) + self._devices.parked_bytes(job, device) for job in self._jobs}
+        found = {job.name: job.spare_on(device) + self._devices.idle_bytes(job, device) for job in self._jobs}
         return {name: size for name, size in found.items() if size}
 
     async def make_space(
@@ -75,18 +75,15 @@ class SpareMemory:
         slot: str,
         memory_bytes: int,
         progress: ProgressListener,
-        reuse: Callable[[], None] = lambda: None,
     ) -> bool:
         """Reclaim other jobs' spare memory until a worker of `job` fits. Returns whether the call had to wait.
 
         Returns at once if even all spare memory would not be enough. A wait longer than `REMIND_S` is reported to
-        `progress`. `reuse` may put a parked worker into the slot before it would be ended. Raises PlanError after
-        `RECLAIM_S`.
+        `progress`. Raises PlanError after `RECLAIM_S`.
         """
         device, began = device_of(slot), trio.current_time()
         reminded: float | None = None
         while True:
-            reuse()
             holders = self._holders(device)
             holders.pop(job.name, None)
             lacking = memory_bytes - self._devices.room_bytes(job, slot)
@@ -122,11 +119,11 @@ class SpareMemory:
         return before != self._tasks_bytes
 
     def _claim(self, job: HostedJob, device: str) -> Claim:
-        rank = Rank.PARKED if self._devices.parked_bytes(job, device) else Rank.SPARE
+        rank = Rank.IDLE if self._devices.idle_bytes(job, device) else Rank.SPARE
         return Claim(job.name, job.epoch[1], used_s=job.orphaned_at or 0.0, rank=rank)
 
     def _reclaim(self, device: str, claimant: Claimant, lacking: int) -> None:
-        """Free `lacking` bytes plus the device's reserve: limit the holders' spare memory, and end parked workers."""
+        """Free `lacking` bytes plus the device's reserve: limit the holders' spare memory, and end idle workers."""
         holders, caches = self._holders(device), {}
         for claim in victims(claimant, [self._claim(self._jobs.by_name[name], device) for name in holders]):
             if claim.rank is Rank.SPARE:
@@ -134,7 +131,7 @@ class SpareMemory:
             elif lacking > sum(caches.values()):
                 lacking -= holders[claim.id]
                 job = self._jobs.by_name[claim.id]
-                self.end_parked(job, self._devices.parked_on(job, device))
+                self.end_idle(job, self._devices.idle_on(job, device))
         known = self._devices.of(device).device
         kept = max(0, sum(caches.values()) - lacking - int(known.reserve * known.memory_bytes))
         for name in caches if lacking > 0 else ():

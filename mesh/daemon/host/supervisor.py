@@ -16,6 +16,7 @@ from mesh.daemon.host.hosted import HostedJob
 from mesh.daemon.host.site_load import SiteLoad
 from mesh.daemon.host.workers import PoolEvent, WorkerPool
 from mesh.daemon.host.workloads import HostedWorkload, WorkerSlots
+from mesh.daemon.jobs.ids import id_is_of, job_of_ring
 from mesh.errors import MeshError, ModelMissing, RequestError
 from mesh.protocol.assignment import Assignment
 from topology.plan import device_of
@@ -64,7 +65,8 @@ class WorkerSupervisor:
 
     def _described(self, job: HostedJob, slot: str) -> Worker:
         devices = self._load.capacity
-        worker = Worker(job.id, slot, self._state(job, slot), devices.bytes_of(job, slot), devices.spare_of(job, slot))
+        ring = job.id if id_is_of(job_of_ring(job.id), job.origin) else ""  # any site can deploy under any id
+        worker = Worker(ring, slot, self._state(job, slot), devices.bytes_of(job, slot), devices.spare_of(job, slot))
         if (own := job.shards.get(slot)) is None:
             return worker
         worker = replace(worker, start=own.start, end=own.end, held=own.held, members=own.members)
@@ -73,7 +75,7 @@ class WorkerSupervisor:
     def _state(self, job: HostedJob, slot: str) -> WorkerState:
         if self._stops[job.name, slot] and not self._starts[job.name, slot]:
             return WorkerState.ENDING
-        if slot in job.parked:
+        if job.is_idle:
             return WorkerState.IDLE
         is_ready = self._pool.is_loaded(job.name, slot) and not self._starts[job.name, slot]
         return WorkerState.READY if is_ready else WorkerState.LOADING

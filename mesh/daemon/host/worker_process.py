@@ -157,11 +157,12 @@ class WorkerProcess:
         """Note that output from this worker is overdue, so that a suspended process is declared dead sooner."""
         self._liveness.doubt(trio.current_time())
 
-    def forget_epoch(self) -> None:
-        """Have the worker drop its requests and channels, and obey any epoch from the next command on."""
+    def suspend(self, *, forgets: bool) -> None:
+        """Have the worker drop its work and its channels. If it `forgets`, it drops its KV caches and its epoch too."""
         with suppress(trio.BrokenResourceError):  # the next command finds the worker gone
-            self._child.send(encode(Abort(next(self._ids), self.epoch, forgets_epoch=True)))
-        self.epoch = (0, "")
+            self._child.send(encode(Abort(next(self._ids), self.epoch, not forgets, forgets)))
+        if forgets:
+            self.epoch = (0, "")
 
     async def end(self, *, at_once: bool = False) -> None:
         """Send `Shutdown`, and kill the process `at_once`, or if it has not exited within `EXIT_S`."""

@@ -267,14 +267,18 @@ class WorkerPool:
         """
         await self._command_to(job, device, lambda id: Adopt(id, epoch, path, why), deadline_s=PREPARE_S)
 
-    async def abort(self, job: str, epoch: Epoch, device: str, *, keeps_caches: bool = False) -> None:
+    async def abort(self, job: str, epoch: Epoch, device: str) -> None:
         """Have a worker drop its requests and channels of `epoch` and older epochs. Its weights stay loaded."""
-        await self._command_to(job, device, lambda id: Abort(id, epoch, keeps_caches))
+        await self._command_to(job, device, lambda id: Abort(id, epoch))
 
-    def forget_epoch(self, job: str, device: str) -> None:
-        """See `WorkerProcess.forget_epoch`. No error if there is no such worker."""
+    def suspend(self, job: str, device: str, *, forgets: bool = False) -> None:
+        """See `WorkerProcess.suspend`. No error if there is no such worker."""
         if (worker := self._find(job, device)) is not None:
-            worker.forget_epoch()
+            worker.suspend(forgets=forgets)
+
+    def runs(self, job: str, device: str) -> bool:
+        """Whether a worker exists, and is not ending."""
+        return self._find(job, device) is not None
 
     def is_loading(self, job: str, device: str) -> bool:
         """Whether a worker has a load to finish, even one that nobody waits for."""

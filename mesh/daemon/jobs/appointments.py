@@ -1,7 +1,7 @@
 """Signed delegations that say which sites may take a job over from its owner.
 
-An owner signs the list of its successors. A successor that takes over presents this appointment to the peers that run
-the job's workers, and publishes it with the job. So every peer can verify the new owner, whether or not the former
+An owner signs the list of its successors. A successor that takes over presents this appointment in its calls to
+hosts, and publishes it with the job. So every peer can verify the new owner, whether or not the former
 owner is reachable. If the job changes hands again, the next owner presents a chain of appointments.
 
 Peers on loopback without an identity sign nothing and trust each other, as they do elsewhere.
@@ -75,14 +75,6 @@ class Appointments:
         proof = b"" if self.prover is None else self.prover.sign(_message(self.cluster, job, self.site, named))
         return Appointment(self.site, named, proof, self.certificate()).packed()
 
-    def appoints(self, job: str, owner: str, site: str, packed: bytes) -> bool:
-        """Whether `packed` is a validly signed appointment in which `owner` names `site` as a successor for the job."""
-        try:
-            found = Appointment.read(packed)
-        except ValueError:
-            return False
-        return found.owner == owner and site in found.successors and self._signed(job, found)
-
     def prove(self, job: str, site: str, chain: Any) -> bool:
         """Whether `site` may own the job: it created the job's id, or a signed `chain` of appointments leads to it.
 
@@ -90,15 +82,23 @@ class Appointments:
         """
         if id_is_of(job, site):
             return True
-        if not isinstance(chain, Sequence) or not 0 < len(chain) <= MAX_APPOINTMENTS:
+        try:
+            origin = Appointment.read(chain[0]).owner if isinstance(chain, Sequence) and chain else ""
+        except ValueError:
             return False
-        owners: Sequence[str] = ()
+        return bool(origin) and id_is_of(job, origin) and self.leads(job, origin, site, chain)
+
+    def leads(self, job: str, origin: str, site: str, chain: Sequence[bytes]) -> bool:
+        """Whether `site` is a job's `origin`, or a signed `chain` of appointments leads from the origin to it."""
+        if site == origin or len(chain) > MAX_APPOINTMENTS:
+            return site == origin
+        owners: Sequence[str] = (origin,)
         for packed in chain:
             try:
                 found = Appointment.read(packed)
             except ValueError:
                 return False
-            if not (found.owner in owners if owners else id_is_of(job, found.owner)) or not self._signed(job, found):
+            if found.owner not in owners or not self._signed(job, found):
                 return False
             owners = found.successors
         return site in owners

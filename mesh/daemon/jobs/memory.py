@@ -12,13 +12,13 @@ Terms:
 - A *scaled replica* is a further ring that a job has gained because its requests queued.
 - A ring is *idle* once it has had no request for twice as long as it took to load, and at least for 5 s.
   Until then it is *active*, even between two requests.
-- A *parked* worker keeps its weights while its job waits out an outage.
+- An *idle worker* is one that no ring uses. Its site keeps it for its weights.
 - A *task* is a call of a user's function. Its process stays for the next task, and is *unused* until then.
 
 Rules:
 
 1. Memory whose loss interrupts no answer is taken first: free memory, then the spare parts of KV caches and automatic
-   mirrors, and then parked workers, the longest parked first. Every job, training and task may take it, so sites
+   mirrors, and then idle workers, the longest idle first. Every job, training and task may take it, so sites
    publish it as free. A job shrinks its KV caches at once, for which its workers read the model's files again. If
    those files were replaced, that may fail, so the job keeps the spare memory until it has finished its requests.
 2. Task processes go next. Every job and training may evict them, because a task is tried again. Unused processes go
@@ -72,7 +72,7 @@ class Rank(IntEnum):
     """The kinds of claim, in the order in which they yield."""
 
     SPARE = auto()
-    PARKED = auto()
+    IDLE = auto()
     TASK = auto()
     JOB = auto()
 

@@ -9,9 +9,11 @@ from typing import NamedTuple, Protocol
 import trio
 
 from mesh.daemon.jobs.deadlines import PREPARE_DEADLINE_S
+from mesh.daemon.jobs.ids import job_of_ring
 from mesh.daemon.jobs.memory import Claim
 from mesh.daemon.jobs.progress import LoadStep
 from mesh.daemon.jobs.sleepers import SleepingSites
+from mesh.daemon.jobs.terms import Term
 from mesh.errors import DeadlineExceeded, ModelMissing
 from mesh.protocol.assignment import Assignment
 from mesh.wire.v1 import peer_pb2
@@ -84,13 +86,13 @@ class PeerCalls(Protocol):
         ...
 
     async def release(self, request: peer_pb2.ReleaseRequest) -> None:
-        """End the job's workers at this peer."""
+        """Let a ring's workers at this peer go: see `mesh.daemon.host.worker_cache`."""
         ...
 
-    async def inherit(self, request: peer_pb2.InheritRequest) -> None:
-        """Take over the peer's workers of a job, as the successor of its lost owner.
+    async def pre_vote(self, request: peer_pb2.PreVoteRequest) -> None:
+        """Return if the peer would obey the caller as the successor of a job's lost owner. It changes nothing.
 
-        Raises RequestError if the owner is not lost.
+        Raises RequestError if the owner is not lost, and JobNotFound if the peer has no worker of the job.
         """
         ...
 
@@ -209,6 +211,10 @@ class ClusterView(Protocol):
         """A site's inventory, as it has last reported it in gossip or in a reply. Empty if the site is not alive."""
         ...
 
+    def terms(self, site: str) -> Mapping[str, Term]:
+        """The term that a site obeys for each job with workers there, by the job's id."""
+        ...
+
     async def offer(self, model: str, content: str, progress: ProgressListener, job: str = "") -> bytes:
         """Build the weights offer (`PrepareRequest.weights`) that lets a site verify or fetch this model `content`.
 
@@ -246,6 +252,11 @@ class ClusterView(Protocol):
 def has_workers(view: ClusterView, site: str, ring: str) -> bool:
     """Whether a site reports a worker of a ring that is not ending."""
     return any(worker.ring == ring and worker.state is not WorkerState.ENDING for worker in view.workers(site))
+
+
+def hosts_of(view: ClusterView, job: str) -> set[str]:
+    """The live sites that report a worker of any ring of a job."""
+    return {site for site in view.members() if any(job_of_ring(each.ring) == job for each in view.workers(site))}
 
 
 def left_out(view: ClusterView) -> list[str]:

@@ -6,24 +6,14 @@ from collections.abc import Callable, Mapping
 from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct
-from msgspec.structs import asdict, astuple, replace
+from msgspec.structs import astuple
 
 from mesh.common.codec import Natural
-from mesh.daemon.jobs.ids import job_of_ring
-from mesh.protocol.job_states import JobState
 from topology.constraints import PRIORITIES
 from topology.plan import FallbackMemory
 
 #: Bytes of memory by `site/device`. A float also takes an integer.
 Sizes = Mapping[str, Annotated[float, Meta(ge=0, le=1 << 46)]]
-
-
-class DownRing(Struct, frozen=True):
-    """A ring that does not serve: its epoch, whether it waits for capacity, and see `PublishedJob.fetching`."""
-
-    epoch: Natural = 0
-    waits: bool = False
-    fetching: bool = False
 
 
 class PublishedJob(Struct, rename={"granted": "for"}):
@@ -46,8 +36,6 @@ class PublishedJob(Struct, rename={"granted": "for"}):
     held: Sizes = {}
     #: What each replica that follows load holds, by its id.
     scaled: Mapping[str, Sizes] = {}
-    #: The rings that do not serve, by id. Empty if the job is one ring, which the other fields describe.
-    down: Mapping[str, DownRing] = {}
     idle: tuple[str, ...] = ()
     #: Only if nobody holds it: see `mesh.daemon.jobs.memory.Claim`.
     used: Annotated[float, Meta(ge=0, le=1 << 40)] | None = None
@@ -73,10 +61,6 @@ class PublishedJob(Struct, rename={"granted": "for"}):
     protected: bool = False
     #: See `JobStatus.condition`. Empty if it is the `state`.
     condition: str = ""
-    #: Whether a replacement fetches its weights, while the former workers stay for a lost site's return.
-    fetching: bool = False
-    #: Whether a recovery has shortened its constraint `context`, so that it moves back as soon as there is room.
-    shortened: bool = False
     #: See `mesh.protocol.survival.Survival.line`.
     survival: str = ""
     #: See `OwnedJob.hub_files`.
@@ -96,21 +80,10 @@ class PublishedJob(Struct, rename={"granted": "for"}):
             for lost, sizes, is_for_goal in self.fallbacks
         )
 
-    def of_ring(self, ring: str) -> PublishedJob:
-        """The entry as if the job had only this ring. That of an owner out of reach or of a stored job stays."""
-        if (down := self.down.get(ring)) is not None:
-            waiting = "capacity" if down.waits else ""
-            state = str(JobState.RECOVERING)
-            return replace(self, state=state, epoch=down.epoch, dormant=None, waiting=waiting, fetching=down.fetching)
-        is_stored = self.dormant is not None and self.state != JobState.READY
-        is_described = not self.state or is_stored or (ring == job_of_ring(ring) and not self.down)
-        return self if is_described else replace(self, state=str(JobState.READY))
-
     def to_entry(self, always: tuple[str, ...] = ()) -> dict[str, Any]:
         """The fields that differ from their defaults, and those named in `always`."""
         fields = zip(self.__struct_encode_fields__, astuple(self), _DEFAULTS, strict=True)
-        entry = {key: value for key, value, default in fields if value != default or key in always}
-        return entry | ({"down": {ring: asdict(down) for ring, down in self.down.items()}} if self.down else {})
+        return {key: value for key, value, default in fields if value != default or key in always}
 
 
 _DEFAULTS: Final = astuple(PublishedJob())

@@ -324,9 +324,13 @@ class RemotePeer(Connection):
         tokens: identity_pb2.TokenList = await self._unary(self._identity.Tokens, request, "tokens", CALL_DEADLINE_S)
         return tokens
 
-    async def inherit(self, request: peer_pb2.InheritRequest) -> None:
-        """Take over the peer's workers of a job, as the successor of the job's lost owner. See `PeerCalls.inherit`."""
-        await self._ask(self._peer.Inherit, request, "inherit", CALL_DEADLINE_S)
+    async def pre_vote(self, request: peer_pb2.PreVoteRequest) -> None:
+        """Ask whether the peer would obey this site as the successor of a job's lost owner. See `PeerCalls`."""
+        self.on_load((await self._ask(self._peer.PreVote, request, "pre-vote", CALL_DEADLINE_S)).data)
+
+    async def owns(self, job: str, timeout_s: float) -> None:
+        """Raise JobNotFound unless the peer owns a job, and PeerUnreachable or DeadlineExceeded unless it answers."""
+        await self._unary(self._peer.Owns, peer_pb2.OwnsRequest(job=job), "owns", timeout_s)
 
     def events(
         self, request: peer_pb2.EventsRequest

@@ -16,6 +16,7 @@ from typing import Any, Protocol
 import trio
 
 from mesh.common.address import outbound_site
+from mesh.common.codec import convert
 from mesh.common.concurrency import first_of
 from mesh.common.memo import LastResult
 from mesh.daemon.host.weights.holdings import HELD
@@ -24,6 +25,7 @@ from mesh.daemon.jobs.inventory import read_workers
 from mesh.daemon.jobs.memory import LOWEST, Claim
 from mesh.daemon.jobs.peers import PeerCalls, ProgressListener
 from mesh.daemon.jobs.sleepers import NoSleepers, SleepingSites
+from mesh.daemon.jobs.terms import Term
 from mesh.daemon.network.calls import RemotePeer
 from mesh.daemon.network.device_entries import cpu_makes
 from mesh.daemon.network.loads import LOAD, Loads
@@ -68,7 +70,7 @@ LOOKING = 0.05
 RECENT_S = 10.0
 #: How often at most to log problems with one site's entries.
 COMPLAINT_S = 60.0
-#: The timeout of the ping in `MeshView.hears`.
+#: The timeout of the call in `MeshView.owns`.
 PING_TIMEOUT_S = 0.8
 #: The most addresses of other peers that a client gets for failover.
 MAX_OTHERS = 8
@@ -437,21 +439,28 @@ class MeshView:
         except MALFORMED:
             return ()
 
+    def terms(self, site: str) -> Mapping[str, Term]:
+        """See `ClusterView.terms`."""
+        try:
+            return convert(self._loads.of(site)["terms"], dict[str, Term])
+        except MALFORMED:
+            return {}
+
     def shares_spares(self, site: str) -> bool:
         """Whether a site sends, relays and receives spare copies now: see `topology.weights.rules`."""
         return self._loads.of(site).get("spares") is True
 
-    async def hears(self, site: str) -> bool:
-        """Whether gossip considers the site alive and its peer answers a ping from here."""
+    async def owns(self, site: str, job: str) -> bool:
+        """Whether another site answers that it owns a job. Gossip only shortens the wait for one that is dead."""
 
         async def outlive() -> None:
-            while self.alive(site):  # noqa: ASYNC110 - the ping sets the deadline
+            while self.alive(site):  # noqa: ASYNC110 - the call sets the deadline
                 await trio.sleep(PING_TIMEOUT_S / 20)
 
         if not self.alive(site):
             return False
         try:
-            await first_of(partial(self.peer(site).ping, PING_TIMEOUT_S), outlive)
+            await first_of(partial(self.remote(site).owns, job, PING_TIMEOUT_S), outlive)
         except PeerBusy:
             pass
         except MeshError:

@@ -119,6 +119,8 @@ class JobRecord:
 
     #: Empty if `plan` and `counter` say all, because the job has one ring.
     rings: tuple[RingRecord, ...] = ()
+    #: After a restart the owner learns its term from the hosts.
+    term: int = 0
     foreground: dict[str, int] = field(default_factory=dict)
     claimed_bytes: int = 0
     dials: dict[tuple[str, str], str] = field(default_factory=dict)
@@ -163,6 +165,7 @@ class JobRecord:
             cls.lasting(job, info),
             submissions=dict(job.rights.submissions),
             foreground=dict(job.rights.foreground),
+            term=job.ownership.term,
             claimed_bytes=job.claimed_bytes,
             dials=job.dials,
             breaks=job.breaks,
@@ -193,7 +196,7 @@ class JobRecord:
             state=JobState.RECOVERING if is_deployed or self.plan else JobState.PLANNING,
             counter=self.counter,
             successors=Successors(() if is_deployed else self.successors),  # a new owner appoints its own
-            ownership=Ownership(self.appointments, dormant=not is_deployed),
+            ownership=Ownership(self.appointments, self.term, dormant=not is_deployed),
             offer=self.offer,
             listed=self.listed,
             listed_by=self.listed_by,
@@ -274,7 +277,8 @@ def check_job(job: OwnedJob) -> None:
     _ = job.wanted
     if len(job.names) > MAX_NAMES or any(len(name) > NAME_CHARACTERS for name in job.names):
         raise ValueError("a job with more names, or longer ones, than it can have")
-    if not (0 <= job.counter < MAX_COUNTER and all(0 <= size <= MAX_BYTES for size in job.held_bytes.values())):
+    are_counted = all(0 <= number < MAX_COUNTER for number in (job.counter, job.ownership.term))
+    if not (are_counted and all(0 <= size <= MAX_BYTES for size in job.held_bytes.values())):
         raise ValueError("a job with an epoch or with memory that cannot be")
     ids = {
         ring.id for ring in job.rings if job_of_ring(ring.id) == job_of_ring(job.id) and len(ring.id) <= _ID_CHARACTERS

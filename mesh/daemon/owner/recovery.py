@@ -110,7 +110,7 @@ class RecoveryLog:
         #: How many losses the ring has had, and the reason of the last one.
         self.losses, self.last_loss = 0, ""
         #: Whether the ring has served at this owner, and whether it has had a loss since it last did.
-        self._has_served = self._is_lost = False
+        self.has_served = self._is_lost = False
 
     def note_loss(self, reason: str) -> None:
         """Count the loss of a site, a worker or a connection."""
@@ -134,10 +134,10 @@ class RecoveryLog:
         if waiting_for:
             return WAITING
         if (recovery := self.ongoing) is None:
-            return str(JobState.RECOVERING if self._has_served and self._is_lost else JobState.LOADING)
+            return str(JobState.RECOVERING if self.has_served and self._is_lost else JobState.LOADING)
         if recovery.is_move:
             return MOVING
-        return str(JobState.RECOVERING if self._has_served or recovery.lost else JobState.LOADING)
+        return str(JobState.RECOVERING if self.has_served or recovery.lost else JobState.LOADING)
 
     @property
     def ongoing(self) -> Recovery | None:
@@ -186,7 +186,7 @@ class RecoveryLog:
 
     def served(self) -> None:
         """Record that the ring serves again. That ends the recovery unless requests are resuming."""
-        self._has_served, self._is_lost = True, False
+        self.has_served, self._is_lost = True, False
         if (recovery := self.ongoing) is not None and not recovery.requests:
             self.end()
 

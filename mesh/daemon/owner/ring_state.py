@@ -504,6 +504,10 @@ class RingSet(Lifecycle):
         )
 
 
-def wire_epoch(epoch: tuple[int, str]) -> peer_pb2.Epoch:
-    """The epoch as a protobuf message."""
-    return peer_pb2.Epoch(counter=epoch[0], owner=epoch[1])
+def wire_epoch(of: RingState | RingSet) -> peer_pb2.Epoch:
+    """The present epoch of a ring or a training as its calls to hosts name it, with its job's term."""
+    title = (of.job if isinstance(of, RingState) else of).ownership
+    predecessor = "" if of.recovery_log.has_served else title.taken_from
+    return peer_pb2.Epoch(
+        counter=of.counter, owner=of.owner, term=title.term, appointments=title.appointments, predecessor=predecessor
+    )

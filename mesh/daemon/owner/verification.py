@@ -65,7 +65,7 @@ async def _samples(
     ring: RingState, plan: Plan, serving: RequestManager, view: ClusterView, user: str
 ) -> list[StageSample]:
     """Run a request through the ring, and collect each stage's rows."""
-    epoch, nonce = ring.epoch, secrets.token_hex(8)
+    epoch, wired, nonce = ring.epoch, wire_epoch(ring), secrets.token_hex(8)
     message = await _message(plan, serving)
     message.user = nonce  # so that it shares no cached prefix
     message.request = SAMPLE_MARK.removeprefix(".") + nonce
@@ -79,7 +79,7 @@ async def _samples(
         raise RequestError(f"job {ring.id} has too short a context for a sample of {SAMPLE_ROWS + 1} tokens")
     for stage in plan.stages:
         asked = peer_pb2.SampleRequest(
-            job=ring.id, epoch=wire_epoch(epoch), device=stage.rank0.device, request=request.name, end=len(tokens)
+            job=ring.id, epoch=wired, device=stage.rank0.device, request=request.name, end=len(tokens)
         )
         rows.append(await view.peer(stage.rank0.site).sample(asked))
     return [StageSample(tokens, len(request.prompt), *rows[index : index + 2]) for index in range(len(plan.stages))]
@@ -190,7 +190,7 @@ async def _recomputed(
     view: ClusterView, site: str, device: str, part: Assignment, sample: StageSample, *, job: str
 ) -> dict[str, Any]:
     """Have a site recompute a sample: `{"differs", "distance", "tolerance"}`. Raises MeshError."""
-    epoch = wire_epoch(part.epoch)
+    epoch = peer_pb2.Epoch(counter=part.epoch[0], owner=part.epoch[1])  # its id is this site's own
     request = peer_pb2.PrepareRequest(
         job=part.job,
         epoch=epoch,

@@ -15,7 +15,7 @@ from mesh.daemon.services.modelfiles import Modelfiles
 from mesh.daemon.services.server import CallContext
 from mesh.daemon.trust.cluster import Cluster
 from mesh.daemon.trust.guard import Guard
-from mesh.errors import ModelMissing, RequestError
+from mesh.errors import JobNotFound, ModelMissing, RequestError
 from mesh.gossip import Gossip, Malformed
 from mesh.wire.v1 import identity_pb2, peer_pb2
 
@@ -209,9 +209,15 @@ class PeerServicer:
             raise RequestError("this peer keeps no records")
         await self._owner.stream_record(request, self._guard.caller(context.invocation_metadata()).name, context.send)
 
-    async def Inherit(self, request: peer_pb2.InheritRequest, context: CallContext) -> peer_pb2.Done:
-        """Let the caller take over the job of a lost owner."""
-        await self._service.inherit(request)
+    async def PreVote(self, request: peer_pb2.PreVoteRequest, context: CallContext) -> identity_pb2.Packet:
+        """Return the site's load if the caller may take over the job of a lost owner."""
+        await self._service.pre_vote(request)
+        return identity_pb2.Packet(data=self._service.load.packed)
+
+    async def Owns(self, request: peer_pb2.OwnsRequest, context: CallContext) -> peer_pb2.Done:
+        """Tell a host whether this peer still owns a job."""
+        if self._owner is None or not self._owner.owns(request.job):
+            raise JobNotFound(f"{self._service.site} does not own job {request.job}")
         return peer_pb2.Done()
 
     async def Displace(self, request: peer_pb2.DisplaceRequest, context: CallContext) -> peer_pb2.Done:

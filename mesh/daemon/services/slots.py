@@ -49,7 +49,7 @@ _METHODS: Mapping[str, tuple[str, ...]] = {
     "plans": ("Mesh/Plan", "Mesh/Submit", "Mesh/Train", "Mesh/Publish", "Mesh/Cancel", "Mesh/Models", "Mesh/Remove"),
     "shards": ("Peer/Prepare", "Peer/Connect"),
     "owners": ("Peer/HubFiles", "Peer/Publish", "Peer/Events", "Peer/Follow", "Peer/Wake"),
-    "control": ("Peer/Ping", "Peer/Gossip", "Peer/Keys", "Identity/Renew"),
+    "control": ("Peer/Ping", "Peer/Owns", "Peer/Gossip", "Peer/Keys", "Identity/Renew"),
     "strangers": ("Identity/Enrol", "Identity/Reissue"),
 }
 _LANE_OF = {f"/mesh.wire.v1.{method}": lane for lane, methods in _METHODS.items() for method in methods}

@@ -100,7 +100,8 @@ SERVES: Mapping[str, frozenset[CallerKind]] = MappingProxyType(
             **{f"Tasks/{method}": _EXECUTORS for method in ("Attend", "Run", "Write", "Find", "Read", "Give")},
             **{f"Tasks/{method}": _EXECUTORS for method in ("Sites", "List", "Output", "Stop")},
             "Peer/Follow": _MEMBERS,
-            "Peer/Inherit": _MEMBERS,
+            "Peer/PreVote": _MEMBERS,
+            "Peer/Owns": _MEMBERS,
             "Identity/Enrol": frozenset(CallerKind),  # a new site has nothing but its invitation
             "Identity/Reissue": frozenset(CallerKind),  # a site whose certificate has expired has only its key
             "Identity/Renew": _MEMBERS,

@@ -20,23 +20,37 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class Epoch(_message.Message):
-    """What a site keeps of a job belongs to the owner that began it there, who is the proven caller."""
+    """The workers' events have only the first two fields. For the others see mesh.daemon.jobs.terms."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     COUNTER_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    APPOINTMENTS_FIELD_NUMBER: _builtins.int
+    PREDECESSOR_FIELD_NUMBER: _builtins.int
     counter: _builtins.int
     owner: _builtins.str
+    """the proven caller"""
+    term: _builtins.int
+    predecessor: _builtins.str
+    """until the ring has served under the caller: the owner whose KV caches it resumes"""
+    @_builtins.property
+    def appointments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """from the job's origin to the caller; empty for the origin"""
+
     def __init__(
         self,
         *,
         counter: _builtins.int = ...,
         owner: _builtins.str = ...,
+        term: _builtins.int = ...,
+        appointments: _abc.Iterable[_builtins.bytes] | None = ...,
+        predecessor: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "owner", b"owner"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appointments", b"appointments", "counter", b"counter", "owner", b"owner", "predecessor", b"predecessor", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1221,14 +1235,17 @@ class ReleaseRequest(_message.Message):
     KEEP_FIELD_NUMBER: _builtins.int
     FAILED_GROUP_FIELD_NUMBER: _builtins.int
     GROUP_FAILURE_FIELD_NUMBER: _builtins.int
-    MAY_RETIRE_FIELD_NUMBER: _builtins.int
+    ENDS_FIELD_NUMBER: _builtins.int
+    SUSPECT_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     failed_group: _builtins.str
     """the device of a GPU group that the job does without from now on, for `mesh doctor`"""
     group_failure: _builtins.str
     """how that group failed"""
-    may_retire: _builtins.bool
-    """the job goes on, and the workers are sound: see mesh.daemon.host.retired"""
+    ends: _builtins.bool
+    """the workers end, and so do the job's idle ones: see mesh.daemon.host.worker_cache"""
+    suspect: _builtins.str
+    """a device whose worker ends in any case"""
     @_builtins.property
     def epoch(self) -> Global___Epoch: ...
     @_builtins.property
@@ -1243,11 +1260,12 @@ class ReleaseRequest(_message.Message):
         keep: _abc.Iterable[_builtins.str] | None = ...,
         failed_group: _builtins.str = ...,
         group_failure: _builtins.str = ...,
-        may_retire: _builtins.bool = ...,
+        ends: _builtins.bool = ...,
+        suspect: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "failed_group", b"failed_group", "group_failure", b"group_failure", "job", b"job", "keep", b"keep", "may_retire", b"may_retire"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ends", b"ends", "epoch", b"epoch", "failed_group", b"failed_group", "group_failure", b"group_failure", "job", b"job", "keep", b"keep", "suspect", b"suspect"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1837,37 +1855,46 @@ class RequestRecord(_message.Message):
 Global___RequestRecord: _TypeAlias = RequestRecord  # noqa: Y015
 
 @_typing.final
-class InheritRequest(_message.Message):
+class PreVoteRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     JOB_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
-    APPOINTMENT_FIELD_NUMBER: _builtins.int
-    ONLY_SILENT_FIELD_NUMBER: _builtins.int
     job: _builtins.str
-    appointment: _builtins.bytes
-    """by which the lost owner made the caller its successor: see mesh.daemon.owner.succession"""
-    only_silent: _builtins.bool
-    """the owner may still have the job: neither it nor its machine has said otherwise"""
     @_builtins.property
-    def epoch(self) -> Global___Epoch:
-        """of the caller"""
-
+    def epoch(self) -> Global___Epoch: ...
     def __init__(
         self,
         *,
         job: _builtins.str = ...,
         epoch: Global___Epoch | None = ...,
-        appointment: _builtins.bytes = ...,
-        only_silent: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["appointment", b"appointment", "epoch", b"epoch", "job", b"job", "only_silent", b"only_silent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "job", b"job"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___InheritRequest: _TypeAlias = InheritRequest  # noqa: Y015
+Global___PreVoteRequest: _TypeAlias = PreVoteRequest  # noqa: Y015
+
+@_typing.final
+class OwnsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    JOB_FIELD_NUMBER: _builtins.int
+    job: _builtins.str
+    def __init__(
+        self,
+        *,
+        job: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OwnsRequest: _TypeAlias = OwnsRequest  # noqa: Y015
 
 @_typing.final
 class PrefixFolders(_message.Message):

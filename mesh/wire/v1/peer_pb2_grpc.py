@@ -175,9 +175,14 @@ class PeerStub:
                 request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.FollowRequest.SerializeToString,
                 response_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.JobRecord.FromString,
                 _registered_method=True)
-        self.Inherit = channel.unary_unary(
-                '/mesh.wire.v1.Peer/Inherit',
-                request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.InheritRequest.SerializeToString,
+        self.PreVote = channel.unary_unary(
+                '/mesh.wire.v1.Peer/PreVote',
+                request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.PreVoteRequest.SerializeToString,
+                response_deserializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
+                _registered_method=True)
+        self.Owns = channel.unary_unary(
+                '/mesh.wire.v1.Peer/Owns',
+                request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.OwnsRequest.SerializeToString,
                 response_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.Done.FromString,
                 _registered_method=True)
 
@@ -382,8 +387,15 @@ class PeerServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Inherit(self, request, context):
-        """the caller succeeds a job's lost owner: its workers there are the caller's
+    def PreVote(self, request, context):
+        """whether the caller may succeed a job's lost owner; answers the load
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Owns(self, request, context):
+        """fails unless that peer still owns the job
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -532,9 +544,14 @@ def add_PeerServicer_to_server(servicer, server):
                     request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.FollowRequest.FromString,
                     response_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.JobRecord.SerializeToString,
             ),
-            'Inherit': grpc.unary_unary_rpc_method_handler(
-                    servicer.Inherit,
-                    request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.InheritRequest.FromString,
+            'PreVote': grpc.unary_unary_rpc_method_handler(
+                    servicer.PreVote,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.PreVoteRequest.FromString,
+                    response_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.SerializeToString,
+            ),
+            'Owns': grpc.unary_unary_rpc_method_handler(
+                    servicer.Owns,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.OwnsRequest.FromString,
                     response_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.Done.SerializeToString,
             ),
     }
@@ -1305,7 +1322,7 @@ class Peer:
             _registered_method=True)
 
     @staticmethod
-    def Inherit(request,
+    def PreVote(request,
             target,
             options=(),
             channel_credentials=None,
@@ -1318,8 +1335,35 @@ class Peer:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/mesh.wire.v1.Peer/Inherit',
-            mesh_dot_wire_dot_v1_dot_peer__pb2.InheritRequest.SerializeToString,
+            '/mesh.wire.v1.Peer/PreVote',
+            mesh_dot_wire_dot_v1_dot_peer__pb2.PreVoteRequest.SerializeToString,
+            mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Owns(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mesh.wire.v1.Peer/Owns',
+            mesh_dot_wire_dot_v1_dot_peer__pb2.OwnsRequest.SerializeToString,
             mesh_dot_wire_dot_v1_dot_peer__pb2.Done.FromString,
             options,
             channel_credentials,

@@ -90,8 +90,10 @@ class PeerStub:
     """a site that this one wakes, as it was when it was last up"""
     Follow: _grpc.UnaryStreamMultiCallable[_peer_pb2.FollowRequest, _peer_pb2.JobRecord]
     """the record of a job owned there, for its successors"""
-    Inherit: _grpc.UnaryUnaryMultiCallable[_peer_pb2.InheritRequest, _peer_pb2.Done]
-    """the caller succeeds a job's lost owner: its workers there are the caller's"""
+    PreVote: _grpc.UnaryUnaryMultiCallable[_peer_pb2.PreVoteRequest, _identity_pb2.Packet]
+    """whether the caller may succeed a job's lost owner; answers the load"""
+    Owns: _grpc.UnaryUnaryMultiCallable[_peer_pb2.OwnsRequest, _peer_pb2.Done]
+    """fails unless that peer still owns the job"""
 
 @_typing.type_check_only
 class PeerAsyncStub(PeerStub):
@@ -154,8 +156,10 @@ class PeerAsyncStub(PeerStub):
     """a site that this one wakes, as it was when it was last up"""
     Follow: _aio.UnaryStreamMultiCallable[_peer_pb2.FollowRequest, _peer_pb2.JobRecord]  # type: ignore[assignment]
     """the record of a job owned there, for its successors"""
-    Inherit: _aio.UnaryUnaryMultiCallable[_peer_pb2.InheritRequest, _peer_pb2.Done]  # type: ignore[assignment]
-    """the caller succeeds a job's lost owner: its workers there are the caller's"""
+    PreVote: _aio.UnaryUnaryMultiCallable[_peer_pb2.PreVoteRequest, _identity_pb2.Packet]  # type: ignore[assignment]
+    """whether the caller may succeed a job's lost owner; answers the load"""
+    Owns: _aio.UnaryUnaryMultiCallable[_peer_pb2.OwnsRequest, _peer_pb2.Done]  # type: ignore[assignment]
+    """fails unless that peer still owns the job"""
 
 class PeerServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -385,11 +389,19 @@ class PeerServicer(metaclass=_abc_1.ABCMeta):
         """the record of a job owned there, for its successors"""
 
     @_abc_1.abstractmethod
-    def Inherit(
+    def PreVote(
         self,
-        request: _peer_pb2.InheritRequest,
+        request: _peer_pb2.PreVoteRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_identity_pb2.Packet, _abc.Awaitable[_identity_pb2.Packet]]:
+        """whether the caller may succeed a job's lost owner; answers the load"""
+
+    @_abc_1.abstractmethod
+    def Owns(
+        self,
+        request: _peer_pb2.OwnsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.Done, _abc.Awaitable[_peer_pb2.Done]]:
-        """the caller succeeds a job's lost owner: its workers there are the caller's"""
+        """fails unless that peer still owns the job"""
 
 def add_PeerServicer_to_server(servicer: PeerServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -14,7 +14,8 @@ import grpc
 import trio
 
 from mesh.daemon.host.requests import PEER, check
-from mesh.daemon.jobs.appointments import Appointment
+from mesh.daemon.jobs.ids import job_of_ring
+from mesh.daemon.jobs.terms import Term, term_of
 from mesh.daemon.services.server import KEEPALIVE_MS, KEEPALIVE_TIMEOUT_MS, CallContext, Service
 from mesh.daemon.services.slots import Slots
 from mesh.daemon.trust.guard import Guard
@@ -103,9 +104,9 @@ class ServerCall:
 class VirtualServer:
     """The gRPC server of a simulated process. `run` serves, and fails the open calls when it ends.
 
-    `stale` is called when the peer obeys a request of a job's epoch after one of a later epoch. `hosts(request)`
-    returns whether the peer still hosts a part of the request's job, and `owns(site, ring)` whether a site truly has
-    that ring's job, and has not been succeeded.
+    `stale` is called when the peer obeys a request of an earlier epoch or term than it has obeyed before, unless it
+    has forgotten those. `uses(request)` returns whether the caller's ring has workers in use at the peer, and
+    `knows(request)` whether the peer has anything of the job.
     """
 
     def __init__(
@@ -117,8 +118,8 @@ class VirtualServer:
         *,
         guard: Guard,
         stale: Callable[[str], None],
-        hosts: Callable[[Any], bool],
-        owns: Callable[[str, str], bool] = lambda site, ring: True,
+        uses: Callable[[Any], bool],
+        knows: Callable[[Any], bool] = lambda request: True,
     ) -> None:
         self.process = process
         self._network = network
@@ -129,11 +130,11 @@ class VirtualServer:
         self._nursery: trio.Nursery | None = None
         self._open: dict[ServerCall, None] = {}
         self._stale = stale
-        self._hosts = hosts
-        self._owns = owns
-        #: By ring and former owner, the successor that has asked for the workers.
-        self._heirs: dict[tuple[str, str], str] = {}
-        self._epochs: dict[tuple[str, str], float] = {}
+        self._uses = uses
+        self._knows = knows
+        #: The highest counter by ring and owner, and the highest term by job.
+        self._epochs: dict[tuple[str, str], int] = {}
+        self._terms: dict[str, Term] = {}
         for add, servicer in services:
             add(servicer, self)
 
@@ -212,29 +213,27 @@ class VirtualServer:
                     self._stale(f"{self.process.name} obeyed {what} of {request.epoch.owner}")
 
     def _is_late(self, request: Any) -> bool:
-        """Whether this peer has already obeyed a later epoch of the request's owner, or that owner's successor."""
-        if not _of_job(request):
+        """Whether this peer has already obeyed a later epoch of the request's owner, or another's later term."""
+        if not _commands(request):
             return False
-        own = request.job, request.epoch.owner
-        has_no_heir = self._epochs.get(own) == math.inf and not self._owns(self._heirs[own], request.job)
-        if has_no_heir or not self._hosts(request):
-            self._epochs.pop(own, None)  # nobody has taken over, or the peer has forgotten the job: it may begin anew
-        inherits = isinstance(request, peer_pb2.InheritRequest)
-        return not inherits and bool(request.epoch.counter < self._epochs.get(own, 0))
+        own, job, term = (request.job, request.epoch.owner), job_of_ring(request.job), term_of(request.epoch)
+        if not self._uses(request):
+            self._epochs.pop(own, None)
+        if not self._knows(request):
+            self._terms.pop(job, None)
+            return False
+        obeyed = self._terms.get(job, term)
+        is_succeeded = term < obeyed and term.holder != obeyed.holder
+        return is_succeeded or bool(request.epoch.counter < self._epochs.get(own, 0))
 
     def _note(self, request: Any) -> None:
-        """Record the epoch of a request that was obeyed."""
-        if not _of_job(request):
-            return
-        own, counter = (request.job, request.epoch.owner), request.epoch.counter
-        if isinstance(request, peer_pb2.InheritRequest):
-            former = request.job, Appointment.read(request.appointment).owner
-            if former in self._epochs:
-                self._epochs[former], self._heirs[former] = math.inf, request.epoch.owner
-            counter -= 1  # the job stays in the former owner's epoch until the successor deploys
-            self._epochs[own] = counter
-        self._epochs[own] = max(counter, self._epochs.get(own, 0))
+        """Record the epoch and the term of a request that was obeyed."""
+        if _commands(request):
+            own, job, term = (request.job, request.epoch.owner), job_of_ring(request.job), term_of(request.epoch)
+            self._epochs[own] = max(request.epoch.counter, self._epochs.get(own, 0))
+            if self._knows(request):
+                self._terms[job] = max(term, self._terms.get(job, term))
 
 
-def _of_job(request: Any) -> bool:
-    return "epoch" in request.DESCRIPTOR.fields_by_name
+def _commands(request: Any) -> bool:
+    return "epoch" in request.DESCRIPTOR.fields_by_name and not isinstance(request, peer_pb2.PreVoteRequest)

@@ -144,7 +144,6 @@ class SimulatedWorker:
         self.returncode: int | None = None
         self.started_s, self.exited_s = world.network.clock.now_s, math.inf
         #: When its site last gave it to another job or slot.
-        self.renamed_s = -math.inf
         self._input, self._output = Input(self._receive, partial(self.exit, 0)), VirtualStdout()
         self.stdin: trio.abc.SendStream | None = self._input
         self.stdout: trio.abc.ReceiveStream | None = self._output
@@ -172,7 +171,7 @@ class SimulatedWorker:
     def rename(self, job: str, device: str) -> None:
         """Follow `WorkerPool.rename`, which a real worker does not notice."""
         self.world.network.note(f"{self.name} of {self.job} becomes {device} of {job}")
-        self.job, self.name, self.renamed_s = job, f"{self.site}/{device}", self._clock.now_s
+        self.job, self.name = job, f"{self.site}/{device}"
 
     # -- as a process
 

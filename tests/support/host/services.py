@@ -8,12 +8,13 @@ import msgpack
 import trio
 import trio.lowlevel
 
+from mesh.daemon.host.fencing import Fencing
 from mesh.daemon.host.links import WorkerLinks
 from mesh.daemon.host.loading import Loader
 from mesh.daemon.host.service import PeerService
 from mesh.daemon.host.site_load import SiteLoad
 from mesh.daemon.host.supervisor import WorkerSupervisor
-from mesh.daemon.host.takeovers import Takeovers
+from mesh.daemon.jobs.appointments import Appointments
 from mesh.daemon.jobs.peers import LoadedShard
 from mesh.devices.local import LocalDevice
 from mesh.errors import (
@@ -33,7 +34,7 @@ DECODING = Decoding(0.01, 0.0, 1e9)
 class FakePool:
     def __init__(self):
         self.prepared, self.released, self.connected, self.aborted, self.asked = [], [], [], [], []
-        self.started, self.inspected, self.forgotten = [], [], []
+        self.started, self.inspected, self.forgotten, self.suspended = [], [], [], []
         self.error = None
         self.send, self.events = trio.open_memory_channel(math.inf)
 
@@ -55,11 +56,14 @@ class FakePool:
     async def stop_request(self, job, epoch, device, request):
         self.asked.append(job)
 
-    async def abort(self, job, epoch, device, *, keeps_caches=False):
+    async def abort(self, job, epoch, device):
         self.aborted.append((job, epoch, device))
 
-    def forget_epoch(self, job, device):
-        self.forgotten.append((job, device))
+    def suspend(self, job, device, *, forgets=False):
+        (self.forgotten if forgets else self.suspended).append(device)
+
+    def runs(self, job, device):
+        return self.shard(job, device) is not None
 
     def is_loading(self, job, device):
         return False
@@ -103,7 +107,11 @@ async def serving(**options):
     async def displace(request):
         raise RequestError("no such job")
 
-    rights = {name: options.pop(name) for name in ("appoints", "responds") if name in options}
+    async def owns(site, job):
+        await trio.lowlevel.checkpoint()
+        return site in owners
+
+    owners = options.pop("owners", ())
     load = SiteLoad("here", devices, lambda: loads.append(1))
     service = PeerService(
         load,
@@ -111,7 +119,7 @@ async def serving(**options):
         supervisor=WorkerSupervisor(pool, load, options.pop("workloads", {})),
         loader=Loader(pool, inspect, None),
         links=WorkerLinks(site="here", delay_s=lambda site: 0.04, measure=None, relay=None, **options),
-        takeovers=Takeovers("here", load.jobs, **rights),
+        fencing=Fencing("here", load.jobs, Appointments("here").leads, owns),
         displace=displace,
     )
     async with trio.open_nursery() as nursery:
@@ -124,11 +132,12 @@ def epoch(counter):
     return peer_pb2.Epoch(counter=counter, owner="owner")
 
 
-def prepare(job="j", counter=1, device="cpu0", memory=600, model="m"):
+def prepare(job="j", counter=1, device="cpu0", memory=600, model="m", **more):
     assignment = Assignment.of(
         job=job, epoch=(counter, "owner"), model=model, dtype="float32", device=device, threads=0, memory_bytes=memory,
-        context=8, stage=0, stages=1, start=0, end=1, rank=0, size=1, kv_heads=(0, 1), columns=(0, 8),
+        context=8, stage=0, stages=1, rank=0, size=1, kv_heads=(0, 1), columns=(0, 8),
         vocabulary=(0, 8), work=ShardWork("float32", layers=1, rows=1, weights=1, size_bytes=4),
+        **{"start": 0, "end": 1} | more,
     )  # fmt: skip
     return peer_pb2.PrepareRequest(
         job=job, epoch=epoch(counter), device=device, assignment=msgpack.packb(assignment.to_dict())

@@ -212,7 +212,7 @@ def workers_outlive_their_owner(patch):
     @patch(PeerService, "__init__")
     def begin(original, self, *arguments, **options):
         original(self, *arguments, **options)
-        self.leases.lease_s = math.inf
+        self.cache.lease_s = math.inf
 
 
 @bug("nothing_is_left", "users_are_served", seed=1)

@@ -10,8 +10,8 @@
 A *fast failover* skips Prepare, since the workers have reported their holdings in advance (`holdings`).
 
 `mesh.daemon.host.service` receives these calls. Meanwhile `live_epoch`, the module to read next, subscribes to the same
-peers' events. That subscription keeps the workers alive, so they end by themselves if the owner vanishes. `release`
-ends them sooner.
+peers' events. That subscription keeps the workers in use, so they become idle by themselves if the owner vanishes.
+`release` lets them go sooner.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import math
 import secrets
 import zlib
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from types import MappingProxyType
@@ -29,7 +30,8 @@ import trio
 
 from mesh.common.codec import encode
 from mesh.daemon.jobs.deadlines import CONNECT_DEADLINE_S
-from mesh.daemon.jobs.peers import ClusterView, LoadedShard, load_shard
+from mesh.daemon.jobs.ids import job_of_ring
+from mesh.daemon.jobs.peers import ClusterView, LoadedShard, hosts_of, load_shard
 from mesh.daemon.jobs.progress import LoadProgress, LoadStep, weight_sizes
 from mesh.daemon.owner.crashes import Crash
 from mesh.daemon.owner.deployment.detours import Move
@@ -210,7 +212,7 @@ async def _prepare_shards(
     async def prepare(worker: str) -> None:
         shard = shards[worker]
         request = peer_pb2.PrepareRequest(
-            job=ring.id, epoch=wire_epoch(live.epoch), device=shard.device, assignment=pack(assigned[worker])
+            job=ring.id, epoch=wire_epoch(ring), device=shard.device, assignment=pack(assigned[worker])
         )
         loaded[worker] = await load_shard(live.view, shard.site, request, assigned[worker], partial(report, worker))
         progress.finish(worker)
@@ -261,7 +263,7 @@ async def _connect_shards(
     async def connect(worker: str) -> None:
         request = peer_pb2.ConnectRequest(
             job=ring.id,
-            epoch=wire_epoch(live.epoch),
+            epoch=wire_epoch(ring),
             device=shards[worker].device,
             neighbours=neighbours[worker],
             resumed=resumed,
@@ -324,24 +326,25 @@ async def release(
     following: Plan | None,
     *,
     job: str,
-    epoch: tuple[int, str],
+    epoch: peer_pb2.Epoch,
     lost: Collection[str],
     restart: str = "",
     failed_group: Crash | None = None,
-    may_retire: bool = True,
+    ends: bool = False,
 ) -> None:
-    """End the workers of the plan `former` that the plan `following` does not use, and the worker named by `restart`.
+    """Release the workers of the plan `former` that the plan `following` does not use, and end the worker `restart`.
 
-    Best effort: the workers' leases expire anyway. Sites that are `lost` or have no worker to end are not called.
-    The site of a `failed_group` is told how that GPU group failed. If the workers `may_retire`, the sites keep their
-    weights for a while (`mesh.daemon.host.retired`), except for the site of `restart`.
+    They become idle (`mesh.daemon.host.worker_cache`), unless this `ends` them and all idle workers of their job.
+    Best effort: their leases expire anyway. Sites that are `lost` or have no such worker are not called. The site of a
+    `failed_group` is told how that GPU group failed.
     """
     kept = {} if following is None else {worker.key: worker for worker in _workers(following)}
     for key in (restart, *_split_groups(former, following or former)):
         kept.pop(key, None)
-    sites_to_call = {worker.site for worker in _workers(former) if worker.key not in kept}
-    sites = {site: may_retire and site != site_of(restart) for site in sites_to_call.difference(lost)}
-    await _keep_only(view, kept.values(), sites, job, epoch, failed_group=failed_group)
+    sites = {worker.site for worker in _workers(former) if worker.key not in kept}
+    sites |= hosts_of(view, job_of_ring(job)) if ends else set()
+    request = peer_pb2.ReleaseRequest(job=job, epoch=epoch, ends=ends)
+    await release_at(view, sites.difference(lost), request, kept.values(), suspect=restart, failed_group=failed_group)
 
 
 def _split_groups(former: Plan, following: Plan) -> list[str]:
@@ -351,41 +354,41 @@ def _split_groups(former: Plan, following: Plan) -> list[str]:
     return [worker for worker, *members in old - new if needed.intersection(map(device_of, members))]
 
 
-async def release_unused(view: ClusterView, plan: Plan, *, job: str, epoch: tuple[int, str]) -> None:
-    """End the job's unused workers at the sites of `plan`, such as those of an abandoned migration. Best effort.
+async def release_unused(view: ClusterView, plan: Plan, *, job: str, epoch: peer_pb2.Epoch) -> None:
+    """Release a ring's unused workers at the sites of `plan`, such as those of an abandoned migration. Best effort.
 
     Their leases do not expire, because the owner is subscribed to those sites.
     """
-    await _keep_only(view, _workers(plan), {worker.site: True for worker in _workers(plan)}, job, epoch)
+    request = peer_pb2.ReleaseRequest(job=job, epoch=epoch)
+    await release_at(view, {worker.site for worker in _workers(plan)}, request, _workers(plan))
 
 
-async def _keep_only(
+async def release_at(
     view: ClusterView,
-    kept: Collection[WorkerLocation],
-    sites: Mapping[str, bool],
-    job: str,
-    epoch: tuple[int, str],
+    sites: Iterable[str],
+    request: peer_pb2.ReleaseRequest,
+    kept: Collection[WorkerLocation] = (),
     *,
+    suspect: str = "",
     failed_group: Crash | None = None,
 ) -> None:
-    """Tell each of the `sites` to end all workers of the job except those in `kept`, and whether they may retire.
+    """Send a `request` to each of the `sites`, with those of the other arguments' workers that are there.
 
     Errors are ignored.
     """
 
-    async def release_at(site: str) -> None:
-        keep = [worker.device for worker in kept if worker.site == site]
-        request = peer_pb2.ReleaseRequest(job=job, epoch=wire_epoch(epoch), keep=keep, may_retire=sites[site])
-        if failed_group is not None and failed_group.worker.startswith(f"{site}/"):
-            request.failed_group, request.group_failure = failed_group.worker.partition("/")[2], failed_group.cause
-        try:
-            await view.peer(site).release(request)
-        except MeshError:
-            pass  # gone or leaving: its workers end because nobody subscribes to them
+    async def call(site: str) -> None:
+        own = peer_pb2.ReleaseRequest(keep=[worker.device for worker in kept if worker.site == site])
+        own.MergeFrom(request)
+        own.suspect = suspect.partition("/")[2] if site_of(suspect) == site else ""
+        if failed_group is not None and site_of(failed_group.worker) == site:
+            own.failed_group, own.group_failure = failed_group.worker.partition("/")[2], failed_group.cause
+        with suppress(MeshError):  # gone or leaving: nobody subscribes to its workers any more
+            await view.peer(site).release(own)
 
     async with trio.open_nursery() as nursery:
-        for site in sites:
-            nursery.start_soon(release_at, site)
+        for site in sorted(sites):
+            nursery.start_soon(call, site)
 
 
 def _workers(plan: Plan) -> list[Shard | Standby]:

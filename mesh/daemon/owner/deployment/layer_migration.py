@@ -52,7 +52,7 @@ async def migrate_layers(present: Standbys, following: Plan, name: str = "growth
     async def one(key: str, part: Assignment) -> None:
         site, _, _ = key.partition("/")
         request = peer_pb2.PrepareRequest(
-            job=ring.id, epoch=wire_epoch(ring.epoch), device=part.device, assignment=pack(part), grows=True
+            job=ring.id, epoch=wire_epoch(ring), device=part.device, assignment=pack(part), grows=True
         )
         try:
             await load_shard(present.view, site, request, part, unheard)

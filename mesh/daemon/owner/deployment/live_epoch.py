@@ -172,7 +172,7 @@ class LiveEpoch:
 
     async def _drop_prefixes(self) -> None:
         first = self.plan.stages[0].rank0
-        stop = peer_pb2.StopRequest(job=self.ring.id, epoch=wire_epoch(self.epoch), device=first.device, request=PREFIX)
+        stop = peer_pb2.StopRequest(job=self.ring.id, epoch=wire_epoch(self.ring), device=first.device, request=PREFIX)
         while True:
             await self._must_drop_prefixes.wait()
             while not self.was_ready:  # noqa: ASYNC110 - rare, and the end of the epoch cancels it
@@ -413,7 +413,7 @@ class LiveEpoch:
 
     async def _read_events(self, site: str, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Read the events of one site's workers, and suspect the site when the stream ends."""
-        request = peer_pb2.EventsRequest(job=self.ring.id, epoch=wire_epoch(self.epoch), joins_tokens=True)
+        request = peer_pb2.EventsRequest(job=self.ring.id, epoch=wire_epoch(self.ring), joins_tokens=True)
         reason = f"the peer at {site} stopped reporting"
         started = False
         try:

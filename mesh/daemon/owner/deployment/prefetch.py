@@ -58,7 +58,7 @@ async def prefetch(
     async def fetch(key: str) -> None:
         request = peer_pb2.PrepareRequest(
             job=ring.id,
-            epoch=wire_epoch(ring.epoch),
+            epoch=wire_epoch(ring),
             device=by_key[key].device,
             assignment=pack(parts[key]),
             workload=FILES,

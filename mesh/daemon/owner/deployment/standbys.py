@@ -94,7 +94,7 @@ class Standbys:
         With `follow` the standby mirrors its stage, which it must be able to compute alone. Once it is loaded and has
         caught up, `task_status.started` gets its addresses. Raises MeshError only before that point.
         """
-        peer, epoch = self.view.peer(standby.site), wire_epoch(self.ring.epoch)
+        peer, epoch = self.view.peer(standby.site), wire_epoch(self.ring)
         async with peer.events(peer_pb2.EventsRequest(job=self.ring.id, epoch=epoch)) as events:
             loaded = await self._load(standby)
             self._holdings.addresses[standby.key] = loaded.addresses
@@ -114,7 +114,7 @@ class Standbys:
 
         `task_status.started` gets its addresses. Raises MeshError only before that point.
         """
-        request = peer_pb2.EventsRequest(job=self.ring.id, epoch=wire_epoch(self.ring.epoch))
+        request = peer_pb2.EventsRequest(job=self.ring.id, epoch=wire_epoch(self.ring))
         async with self.view.peer(standby.site).events(request) as events:
             task_status.started((await self._load(standby)).addresses)
             with suppress(MeshError):
@@ -134,13 +134,13 @@ class Standbys:
             return False
         if event.HasField("failure"):
             raise WorkerError(f"{standby.device}: {event.failure.reason}")
-        if event.HasField("holds") and event.epoch == wire_epoch(self.ring.epoch):
+        if event.HasField("holds") and (event.epoch.counter, event.epoch.owner) == self.ring.epoch:
             self._holdings.take(standby.key, event.holds)
         return True
 
     async def catch_up(self, standby: Standby) -> bool:
         """Wait for a standby that `preload` keeps alive and that is being fed: see `_caught_up`. Raises MeshError."""
-        request = peer_pb2.EventsRequest(job=self.ring.id, epoch=wire_epoch(self.ring.epoch))
+        request = peer_pb2.EventsRequest(job=self.ring.id, epoch=wire_epoch(self.ring))
         async with self.view.peer(standby.site).events(request) as events:
             return await self._caught_up(events, standby)
 
@@ -164,7 +164,7 @@ class Standbys:
         has_disk_tier = bool(disk_sites([standby.site], ring.wanted, ring.owner))
         part = part.changed(spare_bytes=spare_bytes, disk_tier=has_disk_tier)
         request = peer_pb2.PrepareRequest(
-            job=ring.id, epoch=wire_epoch(ring.epoch), device=standby.device, assignment=pack(part)
+            job=ring.id, epoch=wire_epoch(ring), device=standby.device, assignment=pack(part)
         )
         try:
             with ring.in_background(then) as report:
@@ -244,7 +244,7 @@ class Standbys:
         async def connect(key: str) -> None:
             request = peer_pb2.ConnectRequest(
                 job=ring.id,
-                epoch=wire_epoch(ring.epoch),
+                epoch=wire_epoch(ring),
                 device=ends[key].device,
                 neighbours=neighbours[key],
                 resumed=kept,

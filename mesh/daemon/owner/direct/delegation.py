@@ -95,7 +95,7 @@ class Delegator:
             sending = frozenset(job.rights.granted), prefixes.version
             if sending != (granted, version):
                 site = ring.plan.sites[0]
-                request = peer_pb2.DelegateRequest(job=ring.id, epoch=wire_epoch(ring.epoch))
+                request = peer_pb2.DelegateRequest(job=ring.id, epoch=wire_epoch(ring))
                 request.prefixes.extend(prefixes.since(version, here=serving.cache_id))
                 if sending[0] != granted:
                     record = JobRecord.running(job, coordinator.info)

@@ -28,7 +28,7 @@ from mesh.daemon.owner.requests.manager import RequestManager
 from mesh.daemon.owner.requests.request import EventSink, Request, check_options
 from mesh.daemon.owner.requests.router import serve_all
 from mesh.daemon.owner.requests.streams import Events, JobMoved, RequestStreams
-from mesh.daemon.owner.ring_state import wire_epoch
+from mesh.daemon.owner.state.ownership import Ownership
 from mesh.daemon.owner.state.speed import slow_devices
 from mesh.daemon.owner.succession.record import RecordedJob
 from mesh.daemon.owner.succession.successor import Adopt
@@ -156,6 +156,7 @@ class DirectRings:
             ):
                 raise RequestError("the delegation is invalid: it is not of a ring at this site, in this epoch")
             if ring is None:
+                job.ownership = Ownership(tuple(request.epoch.appointments), request.epoch.term)
                 events, keys = self._host.observe(request), CacheKeys(job, self._view, self._nursery.start_soon)
                 ring = _DirectRing(job, RequestManager(job.lead, self._view, self._helpers, None, keys))
                 self._rings[job.owner, job.id] = ring
@@ -187,7 +188,7 @@ class DirectRings:
         with events:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(serve)
-                await _follow(serving, events, wire_epoch(job.epoch))
+                await _follow(serving, events, peer_pb2.Epoch(counter=job.counter, owner=job.owner))
                 nursery.cancel_scope.cancel()
         if self._rings.get((job.owner, job.id)) is ring:
             del self._rings[job.owner, job.id]

@@ -184,7 +184,7 @@ class DraftChoice:
         assert part is not None, "the plan was made with the draft model"
         part = replace(part, epoch=ring.epoch)
         request = peer_pb2.PrepareRequest(
-            job=ring.id, epoch=wire_epoch(ring.epoch), device=first.device, assignment=pack(part), workload=FILES
+            job=ring.id, epoch=wire_epoch(ring), device=first.device, assignment=pack(part), workload=FILES
         )
         await load_shard(self._view, first.site, request, part, unheard)
 

@@ -738,7 +738,7 @@ class RequestManager:
     def _begin(self, request: Request) -> peer_pb2.StartRequest:
         """Mark a request as started in the current epoch, and return its message for rank 0 of the first stage."""
         request.start_on(self._plan)
-        message = request.start_message(self.ring.id, wire_epoch(self.ring.epoch), self._plan.stages[0].rank0.device)
+        message = request.start_message(self.ring.id, wire_epoch(self.ring), self._plan.stages[0].rank0.device)
         if self._cache_keys is not None:
             message.cache_key = self._cache_keys.key(request, self._plan)
         return message
@@ -802,7 +802,7 @@ class RequestManager:
 
     async def _send_stop(self, name: str) -> None:
         rank0 = self._plan.stages[0].rank0
-        epoch = wire_epoch(self.ring.epoch)
+        epoch = wire_epoch(self.ring)
         await self._view.peer(rank0.site).stop_request(
             peer_pb2.StopRequest(job=self.ring.id, epoch=epoch, device=rank0.device, request=name)
         )

@@ -13,6 +13,7 @@ from typing import Final
 
 import trio
 
+from mesh.daemon.jobs.ids import job_of_ring
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import ClusterView, has_workers
 from mesh.daemon.owner.dropped import dropped
@@ -30,14 +31,15 @@ from topology import Plan, TopologyError
 from topology.snapshot import Snapshot
 from topology.survival.losses import site_of
 from topology.weights.rules import keeps_stored_plan
+from topology.workers import WorkerState
 
 logger = logging.getLogger(__name__)
 
 #: Within this time after a site has started, gossip has brought its claims and tombstones, and the successors of a job
 #: have noticed that its owner restarted.
 SETTLE_S: Final = 3.0
-#: Within this time a host notices a restart, waits out its lease, and publishes the parked workers' memory as free.
-PARKING_S: Final = 12.0
+#: Within this time a host notices a restart, waits out its lease, and reports the job's workers as idle.
+IDLING_S: Final = 12.0
 
 #: Resolves a model name from the configuration: `mesh.daemon.services.model_directory.ModelDirectory.resolve`.
 Resolve = Callable[[str], Awaitable[str]]
@@ -125,7 +127,7 @@ class Revival:
             runner.waits.expect(former)
         await runner.waits.while_unloaded()
         if former is not None:
-            await self._wait_for_parking(runner.ring.job.id, former)
+            await self._wait_for_idle_workers(runner.ring.job.id, former)
         while True:
             snapshot = self._view.snapshot()
             fitting = former if former is not None and fits(former, snapshot) else None
@@ -159,13 +161,16 @@ class Revival:
         """Whether the workers of a plan's first ring have outlived this peer."""
         return all(has_workers(self._view, shard.site, self._stored.id) for shard in plan.shards)
 
-    async def _wait_for_parking(self, job: str, former: Plan) -> None:
-        """Wait while workers that have outlived this peer take the memory of their own plan, until hosts park them."""
-        sites = set(map(site_of, former.needed_bytes))
-        with trio.move_on_after(PARKING_S):
-            while not fits(former, self._view.recent()) and any(  # noqa: ASYNC110 - the view has no events
-                has_workers(self._view, site, job) for site in sites
-            ):
+    async def _wait_for_idle_workers(self, job: str, former: Plan) -> None:
+        """Wait while workers that have outlived this peer take the memory of their own plan, until they are idle."""
+
+        def is_in_the_way() -> bool:
+            workers = (each for site in map(site_of, former.needed_bytes) for each in self._view.workers(site))
+            is_in_use = any(job_of_ring(each.ring) == job and each.state is not WorkerState.IDLE for each in workers)
+            return is_in_use and not fits(former, self._view.snapshot())
+
+        with trio.move_on_after(IDLING_S):
+            while is_in_the_way():  # noqa: ASYNC110 - the view has no events
                 await trio.sleep(LOOK_S / 2)
 
     async def _lesser_plan(self, runner: RingRunner, info: ModelInfo) -> Plan | None:

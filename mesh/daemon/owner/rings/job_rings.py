@@ -34,7 +34,7 @@ class JobRings:
         #: A runner stays until its workers are gone, which is a moment after its ring has left the job.
         self._runners = {ring.id: RingRunner(ring, context, admit) for ring in job.rings}
         # A new ring's epochs begin at 1, so it must not take the id of a former owner's, whose workers may serve. A
-        # stored job's rings do take their former ids, under which hosts have parked their workers.
+        # stored job's rings do take their former ids, so that their idle workers keep their KV caches.
         suffix = f"e{job.counter}" if job.counter and job.plan is not None else ""
         self._new_ids = (f"{job.id}{REPLICA}{number}{suffix}" for number in count(1))
         #: Set while the rings run.
@@ -131,11 +131,11 @@ class JobRings:
         self.end(listed_id, f"{scaled_id} serves in its place")
 
     async def vacate(self, ring: RingState, plan: Plan) -> None:
-        """End the workers that rings without a place have left on the devices of another ring's `plan`."""
+        """Release the workers that rings without a place have left on the devices of another ring's `plan`."""
         devices = {device_of(shard.key) for shard in plan.shards}
         for other in self:
             if other.ring is not ring and not other.ring.is_placed and devices & other.ring.devices:
-                await other.release_workers(other.ring.plan, may_retire=True)
+                await other.release_workers(other.ring.plan)
 
     def take_over(self, owner: str, quiet_s: float) -> None:
         """Prepare to continue all rings of the lost site `owner`, which was last heard `quiet_s` ago."""

@@ -39,7 +39,7 @@ from mesh.daemon.owner.planning.moves import DRAIN, Cause, Moves
 from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.daemon.owner.planning.trials import devices_of
 from mesh.daemon.owner.recovery import Detection, Recovery
-from mesh.daemon.owner.ring_state import RingState
+from mesh.daemon.owner.ring_state import RingState, wire_epoch
 from mesh.daemon.owner.rings.context import JobContext
 from mesh.daemon.owner.rings.spares import MirrorHistory, Spares
 from mesh.errors import MeshError
@@ -171,7 +171,7 @@ class Maintenance:
             live.plan = standbys.plan = self._planning.compromised(renewed, "", has_served=True)
             ring.amend_plan(live.plan)
             self._context.control.on_change()
-            await release(live.view, former, live.plan, job=ring.id, epoch=live.epoch, lost=())
+            await release(live.view, former, live.plan, job=ring.id, epoch=wire_epoch(ring), lost=())
         spares.allow_standbys()
         with suppress(MeshError):  # the channels are opened after a loss then
             await standbys.bypass()
@@ -227,7 +227,7 @@ class Maintenance:
                 await _switch(live, plan if plan.elastic is None else resized(plan, CacheSize.of(plan)), cause)
             nursery.cancel_scope.cancel()
         with trio.move_on_after(PING_DEADLINE_S):
-            await release(live.view, ring.target or following, live.plan, job=ring.id, epoch=live.epoch, lost=())
+            await release(live.view, ring.target or following, live.plan, job=ring.id, epoch=wire_epoch(ring), lost=())
         if new.migrated:  # only a new epoch makes a worker drop the layers that it has gained
             await _wait_for_token(live)
             live.end(PlanChange(live.plan))
@@ -276,11 +276,11 @@ async def _allow_mirrors(ring: RingState, spares: Spares) -> None:
 
 
 async def _release_unused(live: LiveEpoch) -> None:
-    """End the workers that earlier epochs have left behind."""
+    """Release the workers that earlier epochs have left behind."""
     with trio.move_on_after(TOKEN_S):
         await wait_recovered(live.ring)
     with trio.move_on_after(PING_DEADLINE_S):
-        await release_unused(live.view, live.plan, job=live.ring.id, epoch=live.epoch)
+        await release_unused(live.view, live.plan, job=live.ring.id, epoch=wire_epoch(live.ring))
 
 
 async def _probe_routes(live: LiveEpoch, addresses: Addresses) -> None:

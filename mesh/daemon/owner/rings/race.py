@@ -40,7 +40,7 @@ from mesh.daemon.owner.planning.estimates import estimate, usable_sites
 from mesh.daemon.owner.planning.inventory import loaded_workers
 from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.daemon.owner.planning.planning import RingPlanner
-from mesh.daemon.owner.ring_state import RingState
+from mesh.daemon.owner.ring_state import RingState, wire_epoch
 from mesh.errors import MeshError
 from topology.errors import TopologyError
 from topology.placement import placement
@@ -130,7 +130,7 @@ class Race:
         known = set(ring.home.sites if ring.home and ring.has_served else ())
         known.update(ring.parked_plan.sites if ring.parked_plan else ())
         with trio.move_on_after(LOOK_S):
-            await release(self._view, replace(plan, standbys=()), None, job=ring.id, epoch=ring.epoch, lost=known)
+            await release(self._view, replace(plan, standbys=()), None, job=ring.id, epoch=wire_epoch(ring), lost=known)
 
     async def run(self, live: LiveEpoch, info: ModelInfo, *, is_first: bool) -> None:
         """End an epoch that loads as soon as a rival would serve sooner. The `is_first` plan of a job has no rival."""

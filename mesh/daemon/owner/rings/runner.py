@@ -33,9 +33,10 @@ import trio
 from mesh.daemon.jobs.deadlines import DISPLACE_DEADLINE_S
 from mesh.daemon.jobs.memory import Purpose
 from mesh.daemon.jobs.model import ModelInfo
+from mesh.daemon.jobs.peers import hosts_of
 from mesh.daemon.jobs.progress import LoadProgress, weight_sizes
 from mesh.daemon.owner.crashes import DEVICE, GROUP, Crash
-from mesh.daemon.owner.deployment.deploy import Deployment, EpochSpec, deploy, release
+from mesh.daemon.owner.deployment.deploy import Deployment, EpochSpec, deploy, release, release_at
 from mesh.daemon.owner.deployment.detours import Detours
 from mesh.daemon.owner.deployment.eviction import FINISH_S, Eviction, evict_for, evict_when_idle
 from mesh.daemon.owner.deployment.live_epoch import PING_DEADLINE_S, LiveEpoch
@@ -74,7 +75,7 @@ from mesh.daemon.owner.planning.waking import Waking
 from mesh.daemon.owner.recovery import Detection, Recovery
 from mesh.daemon.owner.requests.manager import RequestManager
 from mesh.daemon.owner.requests.quarantine import SUSPECT_BREAKS
-from mesh.daemon.owner.ring_state import RingState
+from mesh.daemon.owner.ring_state import RingState, wire_epoch
 from mesh.daemon.owner.rings.context import Admit, JobContext
 from mesh.daemon.owner.rings.maintenance import Maintenance, wait_recovered
 from mesh.daemon.owner.rings.race import Race
@@ -94,6 +95,7 @@ from mesh.errors import (
     is_without_source,
 )
 from mesh.protocol.job_states import JobState
+from mesh.wire.v1 import peer_pb2
 from topology import Plan, TopologyError
 from topology.placement import is_confined, to_leave
 from topology.plan import device_of
@@ -140,7 +142,7 @@ class RingRunner:
             self._losses,
             admit=admit,
             model=lambda: self.model,
-            release=lambda: self.release_workers(ring.plan),
+            release=lambda ends: self.release_workers(ring.plan, ends=ends),
         )
         self.serving.gather_prefixes = NearbyPrefixes(context.job, view, lambda: self.serving.cache_id).gather
         self.serving.may_hold = self.waits.may_hold
@@ -297,9 +299,10 @@ class RingRunner:
 
     async def release(self) -> None:
         """End the ring's workers, after `run` has ended."""
+        has_ended = self.ring.job.ended or self.ring.error is not None
         # After a yield the other owner adopts the workers, or their leases expire.
         if self.serving.handed_over or not self.ring.job.ownership.yielded:
-            await self.release_workers(self.ring.plan, may_retire=not (self.ring.job.ended or self.ring.error))
+            await self.release_workers(self.ring.plan, ends=not self.serving.handed_over and has_ended)
         self._eviction.done.set()
         self.released.set()
 
@@ -336,13 +339,13 @@ class RingRunner:
             return await self.waits.after(RetryLater(error if isinstance(error, MeshError) else self.user_error(error)))
 
     async def _wait_evicted(self) -> None:
-        """End all workers after an eviction, and leave the other job the time to take their memory."""
+        """Release all workers after an eviction, and leave the other job the time to take their memory."""
         ring, reason = self.ring, self._eviction.reason
         self._live = None
         self.serving.lost(reason, blameless=True)
         self._transition(JobState.RECOVERING if ring.plan is not None else ring.state)
         ring.unplace(ring.sites)
-        await self.release_workers(ring.plan)
+        await self.release_workers(ring.plan, ends=reason == UNLOADED)
         self._eviction.done.set()
         self._eviction = Eviction()
         if reason != UNLOADED:
@@ -493,6 +496,15 @@ class RingRunner:
             await trio.sleep(LOOK_S)
             for site, reason in self._excluded_sites(self.ring.standbys.with_mirrors(live.plan)).items():
                 live.declare_lost(site, f"{site} is {reason}")
+            self._end_excluded_workers()
+
+    def _end_excluded_workers(self) -> None:
+        """End the job's workers, idle ones too, at the sites that its constraints now forbid. They have its texts."""
+        ring, view = self.ring, self._view
+        hosts = hosts_of(view, ring.job.id) if is_confined(ring.wanted) else set()
+        if hosts and (excluded := to_leave(hosts, view.recent(), ring.wanted, view.trusts)):
+            request = peer_pb2.ReleaseRequest(job=ring.id, epoch=wire_epoch(ring), ends=True)
+            self._spawn(partial(release_at, view, excluded, request))
 
     async def _back_out_of_race(self, former: Plan) -> None:
         """Release the workers after another job has taken their memory first, and let gossip catch up.
@@ -695,7 +707,7 @@ class RingRunner:
             if crash.ending == GROUP:
                 await self.release_workers(ring.plan, fallback, restart=crash.worker, failed_group=crash)
             else:  # the survivors were loaded with the suspect
-                await self.release_workers(ring.plan)
+                await self.release_workers(ring.plan, ends=True)
             return LossVerdict(), fallback
         if crash.is_external:  # the memory may come free
             return self._count_loss(loss, spec), None
@@ -760,17 +772,17 @@ class RingRunner:
         *,
         restart: str = "",
         failed_group: Crash | None = None,
-        may_retire: bool = False,
+        ends: bool = False,
     ) -> None:
-        """End the workers of the plan `former` that the plan `following` does not use, and the worker `restart`.
+        """Release the workers of the plan `former` that the plan `following` does not use: see `deploy.release`.
 
         This waits up to `PING_DEADLINE_S` for the sites of `following`, which need the memory. The sites that it drops
         are told in the background, since they may be slow. Without `following`, it waits for all sites. Lost sites are
-        never called. The site of a `failed_group` is told how that failed. With `following`, workers always
-        `may_retire`.
+        never called.
         """
         if former is None:
             return
+        self._end_excluded_workers()
         skipped = self._losses.sites(trio.current_time())
         if (standbys := self.ring.standbys).mirrors:
             former = standbys.with_mirrors(former)
@@ -786,10 +798,10 @@ class RingRunner:
             former,
             following,
             job=self.ring.id,
-            epoch=self.ring.epoch,
+            epoch=wire_epoch(self.ring),
             restart=restart,
             failed_group=failed_group,
-            may_retire=may_retire or following is not None,
+            ends=ends,
         )
         if following is not None:
             self._spawn(partial(release_at_sites, lost=skipped.union(following.sites)))

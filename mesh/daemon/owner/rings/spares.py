@@ -18,6 +18,7 @@ from mesh.daemon.owner.deployment.deploy import release
 from mesh.daemon.owner.deployment.live_epoch import PING_DEADLINE_S, LiveEpoch
 from mesh.daemon.owner.deployment.migration import displaced_standbys
 from mesh.daemon.owner.deployment.standbys import Standbys
+from mesh.daemon.owner.ring_state import wire_epoch
 from mesh.daemon.owner.rings.context import JobContext
 from mesh.daemon.owner.rings.wanted import KEEP_S, MirrorFacts, SpareFacts, allows_mirrors, is_vacant
 from mesh.errors import MeshError
@@ -189,7 +190,7 @@ class Spares:
         live, former = self._live, replace(self._live.plan, standbys=(standby,))
         kept = replace(live.plan, standbys=tuple(each for each in live.plan.standbys if each != standby))
         with trio.move_on_after(PING_DEADLINE_S, shield=True):
-            await release(live.view, former, kept, job=self._ring.id, epoch=live.epoch, lost=())
+            await release(live.view, former, kept, job=self._ring.id, epoch=wire_epoch(live.ring), lost=())
 
     def place_mirrors(self, idle: Mapping[str, Device]) -> None:
         """Ask the planner for mirrors on those of the `idle` devices that are vacant, at sites outside the ring."""

@@ -9,7 +9,7 @@
   listed ring serves, a scaled ring that has served waits too: its workers may be the quickest way back.
 
 For example, a model needs both ams and fra, and fra loses power. No plan fits, so the ring waits, and the workers at
-ams are not released. When fra is back, the next epoch tries the former plan, whose weights are in place.
+ams stay idle. When fra is back, the next epoch tries the former plan, whose weights are in place.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ logger = logging.getLogger(__name__)
 
 
 class RingWaits:
-    """The waits of the ring of `serving`. `model()` is its open model, and `release()` ends its workers."""
+    """The waits of the ring of `serving`. `model()` is its open model, and `release(ends)` lets its workers go."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class RingWaits:
         *,
         admit: Admit,
         model: Callable[[], ModelInfo],
-        release: Callable[[], Awaitable[None]],
+        release: Callable[[bool], Awaitable[None]],
     ) -> None:
         self._context = context
         self._job = context.job
@@ -70,7 +70,7 @@ class RingWaits:
             self._view,
             losses,
             lambda: context.control.requests,
-            release=release,
+            release=partial(release, True),
             on_change=self._changed,
         )
         #: Waits for capacity, and keeps the deadline of that wait.
@@ -156,10 +156,11 @@ class RingWaits:
             return spec
         is_outage = is_outage or (isinstance(error, TopologyError) and error.lacks_paths) or self._is_out_of_use()
         self._is_in_outage = is_outage
-        # The surviving workers stay, parked by their hosts, which lets other jobs take their memory. But after repeated
-        # errors they may be the cause.
-        if pause_s and not (is_outage or self._losses.refusing_devices):
-            await self._release()
+        # The surviving workers become idle, which lets other jobs take their memory. But after repeated errors they may
+        # be the cause.
+        ends = bool(pause_s) and not (is_outage or self._losses.refusing_devices)
+        if ends or not self._ring.waiting:  # a further release would restart their timer
+            await self._release(ends)
         await self.for_capacity(error, pause_s)
         if (spec := await self._after_outage()) is not None:
             return spec

@@ -11,6 +11,8 @@ class Ownership:
 
     #: For a job that began at another site: the signed delegations which prove that it is this owner's.
     appointments: tuple[bytes, ...] = ()
+    #: The number of its term (`mesh.daemon.jobs.terms`).
+    term: int = 0
     #: The lost owner from which this site has taken the job over; else empty.
     taken_from: str = ""
     #: Whether the job was read from the disk and is not deployed yet (`restart.revival`).

@@ -34,7 +34,7 @@ Orphans = Mapping[tuple[str, str], PublishedJob]
 
 def orphan_rows(orphans: Orphans) -> list[list[Any]]:
     """The value of `ORPHANS`: the owner, the id and the entry of each job, without its replicas."""
-    return [[owner, job, replace(entry, scaled={}, down={}).to_entry()] for (owner, job), entry in orphans.items()]
+    return [[owner, job, replace(entry, scaled={}).to_entry()] for (owner, job), entry in orphans.items()]
 
 
 def orphans_of(owner: str, published: Mapping[str, Any]) -> dict[str, Any]:

@@ -120,6 +120,7 @@ class _SentJob(Struct):
     fallbacks: Fallbacks
     rings: list[_SentRing]
     unloaded: bool
+    term: int
 
 
 def pack_job(job: OwnedJob, info: ModelInfo | None, appointment: bytes, weights: bytes = b"") -> bytes:
@@ -139,6 +140,7 @@ def pack_record(record: JobRecord, appointment: bytes, weights: bytes) -> bytes:
         strategy=record.strategy,
         constraints=record.constraints,
         unloaded=record.is_unloaded,
+        term=record.term,
         names=list(record.names),
         alone=record.alone,
         submitter=record.submitter,
@@ -225,6 +227,7 @@ class RecordedJob:
                 listed=listed,
                 listed_by=listed_by,
                 is_unloaded=sent.unloaded,
+                term=sent.term,
                 fallbacks=sent.fallbacks,
             )
             recorded = record.job(is_deployed=True)

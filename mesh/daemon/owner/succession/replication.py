@@ -109,6 +109,11 @@ class JobReplicator:
         if changed:
             self._on_change()
 
+    def owns(self, job: str) -> bool:
+        """Whether this site acts for a job, so that hosts are to refuse any other owner."""
+        own = self._registry.get(job).job if job in self._registry else None
+        return own is not None and not (own.ended or own.ownership.dormant)
+
     async def stream_record(self, request: peer_pb2.FollowRequest, site: str, send: Send) -> None:
         """Stream a job's state to the successor `site`: first in full, then each change, until the job has ended.
 
@@ -188,7 +193,7 @@ def _fingerprint(coordinator: Workload) -> tuple[object, ...]:
     submissions = frozenset(rights.submissions.items()), frozenset(rights.foreground.items())
     names, dials = tuple(job.names), frozenset(job.dials.items())
     granted, breaks = frozenset(rights.granted), frozenset(job.breaks.items())
-    keys = job.idempotency_keys, job.keep_alive_s, job.is_unloaded
+    keys = job.ownership.term, job.idempotency_keys, job.keep_alive_s, job.is_unloaded
     rings = [
         (
             ring.facts._replace(move=None),

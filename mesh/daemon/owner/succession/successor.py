@@ -1,12 +1,12 @@
 """The side of a successor, which is a backup owner: keeps the records of other sites' jobs, and takes a job over when
 its owner is lost.
 
-    follow ──(the owner falls silent)──> judge ──> take over: workers, then the job, then its requests
+    follow ──(the owner falls silent)──> judge ──> pre-vote at its hosts ──> take over in a new term
        ^─────────────────────────────────┘
 
-A successor that only lost its own connection finds the workers in use, and follows again. One that reaches nobody
-cannot tell whether it is cut off or the last survivor. It takes over provisionally: it serves, but yields to any owner
-that it meets. An owner that was cut off or asleep becomes provisional too.
+A successor that only lost its own connection hears from a host that the owner answers, and follows again. One that
+reaches nobody cannot tell whether it is cut off or the last survivor. It takes over provisionally: it serves, but
+yields to any owner that it meets. An owner that was cut off or asleep becomes provisional too.
 
 The successor that takes over is the *heir*. It may be lost a moment later, before any site has its record, as when a
 region goes down. So the other successor keeps the former owner's record for a while, and then takes over with that.
@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from dataclasses import replace
 from functools import partial
@@ -29,13 +29,13 @@ import trio
 from mesh.common.concurrency import first_of
 from mesh.daemon.jobs.appointments import shortened
 from mesh.daemon.jobs.model import ModelInfo
-from mesh.daemon.jobs.peers import ClusterView
+from mesh.daemon.jobs.peers import ClusterView, hosts_of
 from mesh.daemon.jobs.published import Elsewhere, PublishedJob
 from mesh.daemon.jobs.rights import User
+from mesh.daemon.jobs.terms import Term, raised
 from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.registry import Registry, Takeover
-from mesh.daemon.owner.ring_state import wire_epoch
 from mesh.daemon.owner.succession.claims import FINISHED, Claim, Orphans, claim_of, own_claim
 from mesh.daemon.owner.succession.record import RecordCopy, RecordedJob
 from mesh.daemon.owner.succession.verdict import SuccessionVerdict, judge
@@ -58,7 +58,7 @@ ANSWER_S: Final = 1.5
 EARLIER_S: Final = 5.0
 #: Within this time an heir has sent its record to its own successors, or gossip has found it lost.
 HEIR_S: Final = 15.0
-#: Within this time a peer notices that the lost owner has stopped listening.
+#: Within this time an owner that is going has stopped answering hosts.
 RELEASED_S: Final = 1.0
 #: Successors preload a job's tokenizer after following the job for this long. Shorter jobs are not worth that.
 SETTLED_S: Final = 3.0
@@ -90,9 +90,8 @@ class Successor:
 
     `jobs` returns other sites' jobs (`claims.owned`), and `withdrawn` those that have ended for good
     (`claims.withdrawn`). `refuses(site)` says whether the site's machine answers that no peer runs there.
-    `wall` returns seconds since 1970. For `revoked_signer` see `Appointments`. `on_yield(job)` is called when
-    another site's claim has won, or a takeover was refused. `on_orphans(entries)` gets the gossip entries, by owner and
-    id, of the followed jobs whose owner has fallen silent, whenever those change.
+    `wall` returns seconds since 1970. For `revoked_signer` see `Appointments`. `on_orphans(entries)` gets the gossip
+    entries, by owner and id, of the followed jobs whose owner has fallen silent, whenever those change.
     """
 
     def __init__(
@@ -109,12 +108,10 @@ class Successor:
         refuses: Callable[[str], Awaitable[bool]],
         wall: Callable[[], float] = time.time,
         revoked_signer: Callable[[str, Sequence[bytes]], str] = lambda job, chain: "",
-        on_yield: Callable[[str], None] = lambda job: None,
         on_orphans: Callable[[Orphans], None] = lambda orphans: None,
     ) -> None:
         self._on_orphans = on_orphans
         self._orphans: dict[tuple[str, str], PublishedJob] = {}
-        self._on_yield = on_yield
         self._revoked_signer = revoked_signer
         self._wall = wall
         self._compared_at = wall()
@@ -143,7 +140,7 @@ class Successor:
     async def run(self, changes: Callable[[], AbstractContextManager[AsyncIterator[Any]]]) -> None:
         """Watch gossip for jobs that name this site as a successor, and follow them. Runs until cancelled.
 
-        `changes()` yields the gossip events.
+        `changes()` yields the gossip events, with the updates of the entries "jobs" and "load".
         """
         with changes() as events:
             async with trio.open_nursery() as nursery:
@@ -151,6 +148,8 @@ class Successor:
                 async for event in events:
                     if (event.kind, event.key) == ("updated", "jobs"):
                         self.reconcile(nursery)
+                    elif event.kind == "updated":
+                        self._raise_terms([event.site])
                     elif event.kind in ("dead", "restarted"):
                         if event.kind == "restarted":
                             self._restarted_at[event.site] = trio.current_time()
@@ -227,6 +226,19 @@ class Successor:
             elif self._site in entry.successors and (job, owner) not in self._followed:
                 followed = self._followed[job, owner] = _FollowedJob(job, owner, entry)
                 nursery.start_soon(self._follow_job, followed)
+        self._raise_terms(self._view.members())
+
+    def _raise_terms(self, hosts: Sequence[str]) -> None:
+        """Raise the term of each job above those that `hosts` obey, unless another site has the better claim."""
+        jobs = [each.job for each in self._registry if not each.job.ended]
+        obeyed = [self._view.terms(host) for host in hosts] if jobs else []
+        for job in jobs:
+            own = Term(job.ownership.term, self._site)
+            if (number := raised(own, (terms[job.id] for terms in obeyed if job.id in terms))) > own.number:
+                rival = self._jobs().get(job.id)
+                if rival is None or claim_of(*rival) < own_claim(job) or self._is_stale_claim(job.id, claim_of(*rival)):
+                    logger.info("job %s begins term %d", job.id, number)
+                    job.ownership.term = number
 
     def _is_stale_claim(self, job: str, claim: Claim) -> bool:
         """Whether a claim may be an outdated gossip entry of a site that was lost when this site took the job over."""
@@ -275,7 +287,6 @@ class Successor:
         if not own.withdrawn and (own.ended or own_claim(own) < claim_of(rival, entry)):
             logger.warning("job %s: %s has taken it over", job, rival)
             self._registry.give_up(job, rival)
-            self._on_yield(job)
 
     def lost(self, site: str) -> None:
         """Stop reading job records from a site that is dead or has restarted, even if the connections look open."""
@@ -461,12 +472,11 @@ class Successor:
                             error,
                         )
                         return False
-                    if (hosts := await self._claim_workers(followed, only_silent=not is_sure)) is not None:
+                    if (hosts := await self._pre_vote(followed)) is not None:
                         is_heard = is_sure or hosts - {self._site} or await self._reaches_others(followed.owner)
                         if self._may_take(followed.id):
                             self._take_over(followed, info, provisional=not is_heard)
                         return False
-                    self._on_yield(followed.id)  # this site's own workers may have accepted it
                     if not is_gone:  # other peers still hear the owner, so it may answer again
                         await trio.sleep(RETRY_S)
                         return True
@@ -574,6 +584,8 @@ class Successor:
         rings = {request.message.request: request.ring for request in followed.record.requests() if request.ring}
         takeover = Takeover(followed.owner, now - followed.received_at, provisional, rings, followed.record.prefixes)
         job = self._registry.resume(record, found, takeover)
+        obeyed = filter(None, (self._view.terms(site).get(job.id) for site in self._view.members()))
+        job.ownership.term = raised(Term(record.term + 1, self._site), obeyed)
         for request in followed.record.requests():
             try:
                 stream = self._registry.requests.begin(User(request.user, administrator=True), request.message)
@@ -584,35 +596,29 @@ class Successor:
         how = "hands it over" if followed.is_handed_over else "is lost"
         logger.warning("job %s: %s %s, and %s takes it over", job.id, followed.owner, how, self._site)
 
-    def _hosts(self, job: OwnedJob) -> Iterator[tuple[str, int, frozenset[str]]]:
-        """Yield the id and the epoch of each ring of a job, and the sites that may have its workers."""
-        if not job.rings:
-            yield job.id, job.counter, job.sites
-        for ring in job.rings:
-            # A ring without a place has lost some of its sites. The others may have parked its workers.
-            sites = ring.sites if ring.is_placed else frozenset(filter(self._view.alive, ring.sites))
-            yield ring.id, ring.counter, sites.union(ring.next_plan.sites if ring.next_plan else ())
+    def _hosts(self, job: OwnedJob) -> set[str]:
+        """The sites that have a job's workers, by its record or by their own reports."""
+        # A ring without a place has lost some of its sites.
+        placed = [ring.sites for ring in job.rings if ring.is_placed] if job.rings else [job.sites]
+        return hosts_of(self._view, job.id).union(*placed)
 
-    async def _claim_workers(self, followed: _FollowedJob, *, only_silent: bool) -> set[str] | None:
-        """Ask the peers that run the job's workers to accept this site as owner. Returns those that did, or None
-        if one still hears from the owner.
+    async def _pre_vote(self, followed: _FollowedJob) -> set[str] | None:
+        """Ask a job's hosts whether they would obey this site. Returns those that would; None after a veto.
 
-        If no peer has a worker, the job may have ended while this site was cut off. Then the claim succeeds only if the
+        If no peer has a worker, the job may have ended while this site was cut off. Then the vote is won only if the
         owner handed the job over or does not answer.
         """
         assert followed.job is not None
-        job = followed.job.job
-        appointment = followed.job.record.appointments[-1]
+        job, appointments = followed.job.job, shortened(followed.job.record.appointments, self._site)
+        request = peer_pb2.PreVoteRequest(job=job.id, epoch=peer_pb2.Epoch(owner=self._site, appointments=appointments))
         used, held = list[str](), list[str]()
 
-        async def ask(site: str, ring: str, counter: int) -> None:
-            epoch = wire_epoch((counter + 1, self._site))
-            request = peer_pb2.InheritRequest(job=ring, epoch=epoch, appointment=appointment, only_silent=only_silent)
+        async def ask(site: str) -> None:
             until = trio.current_time() + RELEASED_S
             while True:
                 try:
                     peer = self._view.peer(site)
-                    await first_of(partial(peer.inherit, request), partial(self._give_up_on, site, followed.owner))
+                    await first_of(partial(peer.pre_vote, request), partial(self._give_up_on, site, followed.owner))
                     return held.append(site)
                 except RequestError as error:
                     if trio.current_time() > until:
@@ -624,15 +630,13 @@ class Successor:
 
         async with trio.open_nursery() as nursery:
             # A site of another protocol refuses every call, which would pass for a veto.
-            skipped = {followed.owner, *self._view.incompatible()}
-            for ring, counter, sites in self._hosts(job):
-                for site in sorted(sites - skipped):
-                    nursery.start_soon(ask, site, ring, counter)
+            for site in sorted(self._hosts(job) - {followed.owner, *self._view.incompatible()}):
+                nursery.start_soon(ask, site)
         is_free = not used and (held or followed.is_handed_over or not await self._answers(followed.owner))
         return set(held) if is_free else None
 
     async def _give_up_on(self, host: str, owner: str) -> None:
-        """Raise PeerUnreachable once a host has had the time to answer a claim. It pings the lost `owner` first.
+        """Raise PeerUnreachable once a host has had the time to vote. It asks the lost `owner` first.
 
         A site that was lost with the owner must not hold the takeover up, but gossip may be wrong about it.
         """

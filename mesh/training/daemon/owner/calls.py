@@ -85,7 +85,7 @@ def request_for(
     )
     return peer_pb2.PrepareRequest(
         job=job.id,
-        epoch=wire_epoch(job.epoch),
+        epoch=wire_epoch(job),
         device=device,
         assignment=codec.encode(part.to_dict()),
         workload=TRAINING,
@@ -113,8 +113,8 @@ async def connect(
         if pairs is None or (i, j) in pairs
     ]
     addresses = {key: member.addresses for key, member in members.items()}
-    epoch = job.epoch
-    neighbours = await neighbours_of(channels, job.id, epoch, addresses, Routes(view, None, dials))
+    epoch = wire_epoch(job)
+    neighbours = await neighbours_of(channels, job.id, job.epoch, addresses, Routes(view, None, dials))
     rtts_s = {f"{link.source} {link.target}": link.rtt_s for link in view.recent().links}
 
     def far(site: str, other: peer_pb2.Neighbour) -> float:
@@ -124,7 +124,7 @@ async def connect(
         member = members[key]
         # The nearest first: a worker that lacks the model asks them in this order.
         near = sorted(neighbours[key], key=partial(far, member.site))
-        request = peer_pb2.ConnectRequest(job=job.id, epoch=wire_epoch(epoch), device=member.device, neighbours=near)
+        request = peer_pb2.ConnectRequest(job=job.id, epoch=epoch, device=member.device, neighbours=near)
         await view.peer(member.site).connect(request)
 
     await on_all(members, connect_one, CONNECT_DEADLINE_S, "connecting to the other sites")
@@ -148,7 +148,7 @@ async def find_silent(view: ClusterView, sites: Iterable[str], on_silent: Callab
 async def release(job: WorkloadJob, view: ClusterView, site: str, keep: Iterable[str] = ()) -> None:
     """End a training's workers at a site, except on the devices in `keep`. The caller sets the timeout."""
     with suppress(MeshError):  # a worker also ends when nobody subscribes to it
-        await view.peer(site).release(peer_pb2.ReleaseRequest(job=job.id, epoch=wire_epoch(job.epoch), keep=keep))
+        await view.peer(site).release(peer_pb2.ReleaseRequest(job=job.id, epoch=wire_epoch(job), keep=keep))
 
 
 async def publish(job: WorkloadJob, spec: TrainingSpec, view: ClusterView, name: str, user: User) -> dict[str, Any]:

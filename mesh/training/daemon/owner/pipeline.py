@@ -353,7 +353,7 @@ class PipelineSupervisor:
         why = "its peer stopped reporting"
         with scope:
             try:
-                request = peer_pb2.EventsRequest(job=self._job.id, epoch=wire_epoch(self._job.epoch))
+                request = peer_pb2.EventsRequest(job=self._job.id, epoch=wire_epoch(self._job))
                 async with self._view.peer(site).events(request) as events:
                     async for event in events:
                         if site not in self._heard:

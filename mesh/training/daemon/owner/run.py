@@ -292,7 +292,7 @@ class TrainingRun(Workload):
         why, began = f"the peer at {site} stopped reporting", trio.current_time()
         try:
             with self._invited[site]:
-                request = peer_pb2.EventsRequest(job=self.job.id, epoch=wire_epoch(self.job.epoch))
+                request = peer_pb2.EventsRequest(job=self.job.id, epoch=wire_epoch(self.job))
                 async with self._view.peer(site).events(request) as events:
                     # The call to prepare may overtake this one, and the first plan needs what the worker reports then.
                     if not self._began and (first := await anext(events, None)) is not None:
