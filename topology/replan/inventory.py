@@ -12,6 +12,7 @@ from topology.workers import Worker, WorkerState
 
 #: By site, the workers that a ring may take over. They all run the ring's model.
 type Inventory = Mapping[str, Sequence[Worker]]
+type _Span = tuple[int, int]
 
 
 def workers_of(plan: Plan) -> Inventory:
@@ -22,8 +23,10 @@ def workers_of(plan: Plan) -> Inventory:
     standbys = (replace(plan.stages[each.stage], shards=(plan.held_by(each),)) for each in plan.standbys)
     found = defaultdict(list)
     for stage in (*plan.stages, *standbys):
+        layers = plan.model.file_layer(stage.start), plan.model.file_layer(stage.end)
         for shard in stage.workers:
-            found[shard.site].append(_worker(plan.model, stage, shard))
+            cuts = _cuts(plan.model, stage, shard)
+            found[shard.site].append(Worker("", shard.device, WorkerState.READY, {}, {}, *layers, *cuts))
     return dict(found)
 
 
@@ -46,21 +49,20 @@ def layers_of(model: ModelSpec, worker: Worker) -> tuple[int, int]:
     return model.layers_between(0, worker.start), model.layers_between(0, worker.end)
 
 
-def _layers_at(model: ModelSpec, stage: Stage, shard: Shard, workers: Inventory) -> set[tuple[int, int]]:
+def _layers_at(model: ModelSpec, stage: Stage, shard: Shard, workers: Inventory) -> set[_Span]:
     """The layers of each worker that differs in nothing else from the one which a shard needs."""
-    wanted = _cuts(_worker(model, stage, shard))
-    return {layers_of(model, each) for each in workers.get(shard.site, ()) if _cuts(each) == wanted}
+    device, cuts = device_of(shard.device), _cuts(model, stage, shard)
+    return {
+        layers_of(model, each)
+        for each in workers.get(shard.site, ())
+        if (each.held, each.kv_heads, each.columns, each.heads, each.members) == cuts
+        and device_of(each.device) == device
+    }
 
 
-def _cuts(worker: Worker) -> tuple[object, ...]:
-    return device_of(worker.device), worker.members, worker.held, worker.kv_heads, worker.columns, worker.heads
-
-
-def _worker(model: ModelSpec, stage: Stage, shard: Shard) -> Worker:
-    """The worker of a shard. That of a GPU group has the whole stage."""
-    start, end = model.file_layer(stage.start), model.file_layer(stage.end)
-    worker = Worker("", shard.device, WorkerState.READY, start=start, end=end, held=shard.held)
+def _cuts(model: ModelSpec, stage: Stage, shard: Shard) -> tuple[str, _Span, _Span, _Span | None, tuple[str, ...]]:
+    """The fields of a shard's `Worker` from `held` on. That of a GPU group has the whole stage."""
     if not stage.is_group:
-        return replace(worker, kv_heads=shard.kv_heads, columns=shard.columns, heads=shard.heads)
-    worker = replace(worker, members=tuple(device_of(each.device) for each in stage.shards[1:]))
-    return replace(worker, kv_heads=(0, model.kv_heads), columns=(0, model.intermediate), heads=(0, model.heads))
+        return shard.held, shard.kv_heads, shard.columns, shard.heads, ()
+    members = tuple(device_of(each.device) for each in stage.shards[1:])
+    return shard.held, (0, model.kv_heads), (0, model.intermediate), (0, model.heads), members

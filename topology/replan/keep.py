@@ -10,7 +10,7 @@ import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import Final
 
 from topology.cost.stage import Fit, fit
@@ -217,7 +217,8 @@ def steadiest(
     planned = LoadedWeights(search.model, workers_of(replace(previous, standbys=())))
     left = loaded.kept_bytes(previous.stages, only=_nodes(search, previous))
 
-    def estimate(stages: Sequence[Stage]) -> Estimate:
+    @cache
+    def estimate(stages: tuple[Stage, ...]) -> Estimate:
         return time_to_serve(disks, stages, loaded=loaded_stages(search.model, stages, workers))
 
     near = [(best, estimate(best.stages))]
@@ -278,7 +279,7 @@ def _is_in_place(candidate: Candidate, previous: Plan) -> bool:
 
 
 def _stopgap(
-    chosen: Candidate, candidates: Sequence[Candidate], estimate: Callable[[Sequence[Stage]], Estimate]
+    chosen: Candidate, candidates: Sequence[Candidate], estimate: Callable[[tuple[Stage, ...]], Estimate]
 ) -> Candidate | None:
     """The candidate that answers first, if users should not wait for the weights of the `chosen` one (rule 2)."""
     awaited = estimate(chosen.stages)

@@ -26,7 +26,7 @@ class Part(NamedTuple):
 
 
 class LoadedWeights:
-    """The layer weights that some workers have loaded, without embedding and LM head."""
+    """The layer weights that some workers have loaded, without embedding and LM head. Caches its results."""
 
     def __init__(self, model: ModelSpec, workers: Inventory) -> None:
         self._model = model
@@ -42,17 +42,12 @@ class LoadedWeights:
                 parts[device].append(part._replace(rank=rank))
         #: By `site/device`, without the slot.
         self.parts: Mapping[str, Sequence[Part]] = dict(parts)
+        self._known: dict[Stage, list[float | None]] = {}
 
     def kept_bytes(self, stages: Iterable[Stage], only: Collection[str] | None = None) -> float:
         """The weight bytes that these stages would reuse in place, or `only` some of their shards (`site/device`)."""
-        total = 0.0
-        for stage in stages:
-            devices = tuple(device_of(shard.key) for shard in stage.shards)
-            for rank, device in enumerate(devices):
-                if device in self.parts and (only is None or stage.shards[rank].key in only):
-                    parts = (part for part in self.parts[device] if not part.group or part.group == devices)
-                    total += self.common_bytes(stage, rank, parts)
-        return total
+        sizes = (pair for stage in stages for pair in zip(stage.shards, self._by_rank(stage), strict=True))
+        return sum(size or 0.0 for shard, size in sizes if only is None or shard.key in only)
 
     def kept_share(self, stages: Iterable[Stage]) -> float:
         """The share of the model that a ring would reuse in place. At most 1, though shards may share KV heads."""
@@ -60,8 +55,18 @@ class LoadedWeights:
 
     def displaced(self, stages: Iterable[Stage]) -> int:
         """How many shards would take a device whose workers have only other weights, such as a standby's."""
-        places = ((each, rank, device_of(shard.key)) for each in stages for rank, shard in enumerate(each.shards))
-        return sum(key in self.parts and not self.common_bytes(at, rank, self.parts[key]) for at, rank, key in places)
+        return sum(self._by_rank(stage).count(0.0) for stage in stages)
+
+    def _by_rank(self, stage: Stage) -> list[float | None]:
+        """The bytes that each shard of a stage would reuse; None for a device without workers."""
+        if (found := self._known.get(stage)) is None:
+            devices = tuple(device_of(shard.key) for shard in stage.shards)
+            found = self._known[stage] = [None] * len(devices)
+            for rank, device in enumerate(devices):
+                if device in self.parts:
+                    parts = (part for part in self.parts[device] if not part.group or part.group == devices)
+                    found[rank] = self.common_bytes(stage, rank, parts)
+        return found
 
     def common_bytes(self, stage: Stage, rank: int, parts: Iterable[Part]) -> float:
         """The most bytes that one of these parts has of a stage's shard."""

@@ -54,17 +54,18 @@ def rearranged(search: SiteSearch, ring: Candidate, loaded: LoadedWeights) -> li
     places = [(index, rank) for index, group in enumerate(groups) for rank in range(len(group))]
     holders = [(node, loaded.parts[key]) for key, node in usable_nodes(search).items() if key in loaded.parts]
     sharded_at = [groups[index][rank].site if len(groups[index]) > 1 else None for index, rank in places]
-    gains = (
-        (loaded.common_bytes(stages[index], rank, parts), place, node)
-        for place, (index, rank) in enumerate(places)
-        for node, parts in holders
-        if any(part.start < stages[index].end and stages[index].start < part.end for part in parts)
-    )
+    near = [[each for each in holders if _common_layers(stage, each[1])] for stage in stages]
 
     def suits(place: int, node: Node) -> bool:
         index, rank = places[place]
         return _are_alike(groups[index][rank], node) and sharded_at[place] in (None, node.site)
 
+    gains = (
+        (loaded.common_bytes(stages[index], rank, parts), place, node)
+        for place, (index, rank) in enumerate(places)
+        for node, parts in near[index]
+        if sharded_at[place] in (None, node.site)
+    )
     nodes = iter(_swapped([node for group in groups for node in group], gains, suits))
     changed = [tuple(islice(nodes, len(group))) for group in groups]
     return [] if changed == [each.nodes for each in ring.fits] else assembled(search, changed, ring.counts)
@@ -73,15 +74,19 @@ def rearranged(search: SiteSearch, ring: Candidate, loaded: LoadedWeights) -> li
 def _with_groups_swapped(stages: Sequence[Stage], groups: Sequence[Group], loaded: LoadedWeights) -> list[Group]:
     """A ring's groups in the order of their layers. Shards stay together in this way, also at another site."""
 
-    def layers(stage: Stage, group: Group) -> int:
-        parts = (part for node in group for part in loaded.parts.get(node.key, ()))
-        return sum(max(0, min(stage.end, part.end) - max(stage.start, part.start)) for part in parts)
-
     def suits(place: int, group: Group) -> bool:
         return len(group) == len(groups[place]) and all(map(_are_alike, group, groups[place], strict=True))
 
-    gains = ((layers(stage, group), place, group) for place, stage in enumerate(stages) for group in groups)
+    held = [(group, [part for node in group for part in loaded.parts.get(node.key, ())]) for group in groups]
+    gains = (
+        (_common_layers(stage, parts), place, group) for place, stage in enumerate(stages) for group, parts in held
+    )
     return _swapped(groups, gains, suits)
+
+
+def _common_layers(stage: Stage, parts: Iterable[Part]) -> int:
+    shared = (part for part in parts if part.start < stage.end and stage.start < part.end)
+    return sum(min(stage.end, part.end) - max(stage.start, part.start) for part in shared)
 
 
 def _swapped[T: Hashable](
@@ -93,9 +98,10 @@ def _swapped[T: Hashable](
     """
     found, settled = list(holders), set[int]()
     place_of = {holder: place for place, holder in enumerate(holders)}
-    for gain, place, holder in sorted(gains, key=lambda each: (-each[0], holders[each[1]] != each[2])):
+    positive = (each for each in gains if each[0] > 0)
+    for _, place, holder in sorted(positive, key=lambda each: (-each[0], place_of.get(each[2]) != each[1])):
         former, other = found[place], place_of.get(holder)
-        if gain <= 0 or place in settled or other in settled or not suits(place, holder):
+        if place in settled or other in settled or not suits(place, holder):
             continue
         if other is None:
             del place_of[former]
