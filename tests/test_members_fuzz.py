@@ -94,7 +94,7 @@ def read(published):
     withdrawn(jobs, proves, view.alive)
     known = between_owners(jobs, proves, view.alive) | owned(jobs, proves, view.alive)
     for job, (owner, entry) in known.items():
-        status_from_gossip(job, owner, entry)
+        status_from_gossip(job, owner, entry, {owner: 1.0})
     documents = Documents(
         gossip=gossip, view=view, registry=[], elsewhere=lambda: known, state=str, cluster=None, tell=json.dumps
     )

@@ -227,6 +227,7 @@ def _documents(base: Bootstrap, control: ControlPlane, events: MessageLog, pacer
         problems=control.peer.problems,
         states=control.peer.presence.states,
         sleeping=control.peer.presence.sleeping,
+        lost_at=control.peer.lost_at,
     )
 
     def on_jobs() -> None:

@@ -50,10 +50,12 @@ from mesh.daemon.trust.guard import Guard
 from mesh.gossip import Gossip
 from mesh.gossip.protocol.sealing import REFUSALS
 from mesh.protocol.job_states import ASLEEP
+from mesh.protocol.observed import Observed
 from mesh.protocol.site_states import SiteState
 from mesh.protocol.survival import Survival
 from mesh.version import RELEASE_KEY, THIS_RELEASE, Release
 from topology.weights.rules import shares_spares
+from topology.workers import Worker
 
 logger = logging.getLogger(__name__)
 
@@ -291,7 +293,8 @@ class Peer:
         for job in sorted((job for job in jobs if job.withdrawn or not job.ended), key=lambda job: job.withdrawn):
             entry = _entry(job, None if job.held else round(self._wall() - trio.current_time() + job.used_at_s, 2))
             size = len(codec.encode({job.id: entry}))
-            if size > free_bytes - max_bytes // 2 and entry.pop("fallbacks", None):  # they must crowd no job out
+            if size > free_bytes - max_bytes // 2:  # details must crowd no job out
+                entry = _brief(entry)
                 size = len(codec.encode({job.id: entry}))
             if size <= free_bytes:  # a later, smaller entry may still fit
                 free_bytes -= size
@@ -417,7 +420,7 @@ class Peer:
                     "job": c.job.id,
                     "model": c.job.model_name,
                     "state": str(c.job.state),
-                    "condition": c.job.condition,
+                    "condition": c.job.observed.condition(c.job.condition),
                     **figures.of_model(c),
                     "owner": self.site,
                     "epoch": c.job.counter,
@@ -433,6 +436,7 @@ class Peer:
     def problems(self) -> list[Problem]:
         """What is wrong with the mesh, as this peer sees it."""
         paths = {site: read_paths(entry) for site, entry in self._gossip.entries(PATHS).items()}
+        lost_at = self.lost_at()
         seen = Observations(
             site=self.site,
             known=self._gossip.known(),
@@ -443,6 +447,7 @@ class Peer:
             pathless=self._view.pathless(),
             unresolved=self.unresolved(),
             black_holes={site: each.black_holes for site, each in paths.items() if each is not None},
+            jobs=self.observed() | {job: entry.seen(at, lost_at) for job, (at, entry) in self.elsewhere().items()},
         )
         if (cluster := self._cluster) is not None:
             about, live = cluster.describe(), (each.site for each in seen.known if each.state == "alive")
@@ -480,6 +485,18 @@ class Peer:
         """The state of each job that this peer owns, by job id. One that sleeps or wakes its sites is `asleep`."""
         jobs = (coordinator.job for coordinator in self._registry)
         return {job.id: ASLEEP if job.wakes is not None and not job.ended else str(job.state) for job in jobs}
+
+    def lost_at(self) -> Mapping[str, float]:
+        """When each site that is offline was lost, in Unix time."""
+        return self.presence.offline_since
+
+    def observed(self) -> dict[str, Observed]:
+        """The rings and standbys of each job that this peer owns, and what it lacks."""
+        return {each.job.id: each.job.observed for each in self._registry}
+
+    def workers(self) -> Iterable[Worker]:
+        """The workers of this site."""
+        return self._service.inventory()
 
     def survivals(self) -> Mapping[str, Survival]:
         """What the loss of a site would cost, for each of this peer's jobs that knows."""
@@ -553,6 +570,13 @@ def _entry(job: OwnedJob, used_s: float | None = None) -> dict[str, Any]:
     return _published(job, used_s).to_entry(always=("model", "epoch", "priority", "user", "held"))
 
 
+def _brief(entry: Mapping[str, Any]) -> dict[str, Any]:
+    """A job's record without its fallbacks, rings and standbys. It still says what the job lacks."""
+    brief = {key: value for key, value in entry.items() if key not in ("fallbacks", "observed")}
+    shortfalls = entry.get("observed", {}).get("shortfalls")
+    return brief | ({"observed": {"shortfalls": shortfalls[:1]}} if shortfalls else {})
+
+
 def _published(job: OwnedJob, used_s: float | None = None) -> PublishedJob:
     title = job.ownership
     return PublishedJob(
@@ -589,4 +613,5 @@ def _published(job: OwnedJob, used_s: float | None = None) -> PublishedJob:
         wakes=job.wakes or (),
         fallbacks=tuple((each.lost, each.needed_bytes, each.is_for_goal) for each in job.fallback_memory),
         survival=job.survival.line[:MAX_WAITING_CHARACTERS] if job.survival else "",
+        observed=job.observed,
     )

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from mesh.errors import JobFailed, ModelError, PlanError, QuotaExceeded, WorkerError
-from mesh.protocol.job_states import ASLEEP, MOVING, RELOAD, JobState
+from mesh.protocol.job_states import ASLEEP, DEGRADED, MOVING, RELOAD, JobState
 from mesh.protocol.site_states import BY_TERMS, SiteState
 from topology.units import format_bytes, format_duration
 
@@ -51,6 +51,8 @@ def happening(
             return f"weights are on their way to {', '.join(receiving)}: {_loaded(status)}{_left(status.progress)}"
         doing = "its sites hash their own files, to see whether they are the same model" if status.verifying else ""
         return doing or f"its sites load their layers: {_loaded(status)}"
+    if status.condition == DEGRADED:
+        return f"it serves requests, but {lacks(status)}"
     if status.waiting_for:
         return f"it {'serves requests, and ' * (status.condition == JobState.READY)}waits for {status.waiting_for}"
     if status.condition == MOVING:
@@ -72,6 +74,11 @@ def happening(
     return "it serves requests"
 
 
+def lacks(status: JobStatus) -> str:
+    """What a job lacks, as a sentence without its subject. Empty if it lacks nothing."""
+    return "; and it ".join(each["found"] for each in status.shortfalls)
+
+
 def next_step(status: JobStatus, sites: Mapping[str, Mapping[str, Any]] | None = None) -> str:
     """Suggest what the user can do next, given the job's state, and each site's `state` and `cause`."""
     if status.condition == ASLEEP:
@@ -79,8 +86,7 @@ def next_step(status: JobStatus, sites: Mapping[str, Mapping[str, Any]] | None =
         return f"see `budget_per_day` at {refusal[1]}" if refusal else f"`mesh run {status.id}`"
     is_waking = any(site["state"] == SiteState.WAKING for site in (sites or {}).values())
     if (
-        status.state == JobState.RECOVERING
-        and status.waiting_for
+        (status.condition == DEGRADED or (status.state == JobState.RECOVERING and status.waiting_for))
         and not is_waking
         and (cures := list(_cures(sites or {})))
     ):

@@ -39,7 +39,7 @@ class Member(TypedDict):
 
 
 class Problem(TypedDict):
-    """Something that is wrong with a site, a pair of sites or an address."""
+    """Something that is wrong with a site, a pair of sites or an address, or that a job lacks."""
 
     where: str
     #: A word for programs.
@@ -196,6 +196,15 @@ class SitePower(TypedDict):
     unpaid: NotRequired[list[str]]
 
 
+class IdleWorker(TypedDict):
+    """A worker that no ring uses. It keeps its weights for a while, and its memory counts as free."""
+
+    #: The id of the job that used it last.
+    job: str
+    device: str
+    memory_bytes: int
+
+
 class SiteStatus(TypedDict):
     """A site as `mesh status` shows it."""
 
@@ -209,6 +218,7 @@ class SiteStatus(TypedDict):
     #: Only for a site that sleeps, or wakes others.
     power: NotRequired[SitePower]
     devices: list[DeviceSummary]
+    idle_workers: list[IdleWorker]
     #: How the peer reaches it, or empty.
     path: str
     rtt_ms: float | None
@@ -354,6 +364,8 @@ class Pause(TypedDict):
 
     after_s: float
     seconds: float
+    #: Such as "the loss of fra", or what else has failed.
+    cause: str
 
 
 class PassTimings(TypedDict, total=False):
@@ -507,6 +519,56 @@ class CrashFallback(TypedDict):
     cause: str
 
 
+class WorkerReport(TypedDict):
+    """A worker that a job's plan has."""
+
+    #: `site/device`.
+    device: str
+    #: Its first layer and the one after its last, numbered as in the plan.
+    start: int
+    end: int
+    #: What its site reports: "loading", "ready", "idle" or "ending". Otherwise "absent", "offline" or "unknown".
+    state: str
+
+
+class RingReport(TypedDict):
+    """A ring of a job."""
+
+    id: str
+    #: "ready", "loading", "moving", "recovering", "missing" or "asleep"; "unknown" while the job's owner is lost.
+    state: str
+    #: The reason for that state, or empty.
+    why: str
+    #: In the order of the ring. A missing ring has those of its last plan.
+    workers: list[WorkerReport]
+    #: Whether the job has it only while its load lasts.
+    follows_load: bool
+
+
+class StandbyReport(TypedDict):
+    """A standby or a mirror of a job."""
+
+    #: The id of its ring.
+    ring: str
+    #: "ready", "loading" or "missing"; "unknown" while the job's owner is lost.
+    state: str
+    #: Why it is missing, or empty.
+    why: str
+    #: None if no device was found for it.
+    worker: WorkerReport | None
+    #: Whether it is a mirror that nobody has asked for.
+    automatic: bool
+
+
+class ShortfallReport(TypedDict):
+    """Something that a job lacks."""
+
+    #: "ring", "standby", "goal" or "owner".
+    cause: str
+    #: What the job lacks and why, as a sentence without its subject.
+    found: str
+
+
 class JobStatusDict(TypedDict):
     """The result of `JobStatus.to_dict`. `JobStatus` explains the keys."""
 
@@ -539,6 +601,10 @@ class JobStatusDict(TypedDict):
     fallbacks: tuple[CrashFallback, ...]
     condition: str
     survival: SurvivalReport
+    rings: tuple[RingReport, ...]
+    standbys: tuple[StandbyReport, ...]
+    shortfalls: tuple[ShortfallReport, ...]
+    as_of: float | None
 
 
 class ServingFigures(_Load):

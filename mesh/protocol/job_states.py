@@ -32,7 +32,7 @@ The values are what the wire, gossip and the public API carry, as plain strings.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sized
 from enum import StrEnum
 from typing import Final
 
@@ -64,17 +64,26 @@ TRANSITIONS: Final[Mapping[JobState, frozenset[JobState]]] = {
     JobState.FINISHED: frozenset(),
 }
 
-#: A job's condition is its state as people are told it. Only `recovering` has others than itself: these, and
+#: A job's condition is its state as people are told it. That of a job in `recovering` may be one of these, or
 #: `loading` if nothing was lost. A job is waiting while it lacks memory or sites, and moving to a better plan.
 WAITING: Final = "waiting"
 MOVING: Final = "moving"
 #: A job is asleep while its sites are, or it is unloaded, and nobody asks it. Clients are told the state `ready`.
 ASLEEP: Final = "asleep"
+#: A job is degraded while it is ready, and lacks a ring, a standby or its goal.
+DEGRADED: Final = "degraded"
+#: What a job can lack, as the causes of problems.
+JOB_CAUSES: Final = ("ring", "standby", "goal", "owner")
 #: What a protected job waits for while it is unloaded.
 RELOAD: Final = "a request, which loads it again"
 
 #: The `workload` of a job that trains.
 TRAINING: Final = "training"
+
+
+def shown_condition(doing: str, shortfalls: Sized) -> str:
+    """The condition of a job that is `doing` this, which is its state or a word for it, and has these `shortfalls`."""
+    return DEGRADED if doing == JobState.READY and len(shortfalls) else doing
 
 
 class TransitionError(RuntimeError):

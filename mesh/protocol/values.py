@@ -16,10 +16,13 @@ from mesh.protocol.documents import (
     LoadingStep,
     PassTimings,
     RecoveryReport,
+    RingReport,
+    ShortfallReport,
+    StandbyReport,
     SurvivalReport,
     Timings,
 )
-from mesh.protocol.job_states import ASLEEP, JobState
+from mesh.protocol.job_states import ASLEEP, JobState, shown_condition
 from mesh.wire.v1 import mesh_pb2 as pb
 
 if TYPE_CHECKING:
@@ -93,12 +96,20 @@ class JobStatus:
     context_may_grow: bool = False
     #: What the loss of a site would cost. Empty if that is unknown.
     survival: SurvivalReport = field(default_factory=SurvivalReport)
+    #: Each ring that the job has or should have, with its workers as their sites report them. The oldest is first.
+    rings: tuple[RingReport, ...] = ()
+    #: Likewise its standbys and automatic mirrors.
+    standbys: tuple[StandbyReport, ...] = ()
+    #: What it lacks: a ring, a standby, its goal or its owner.
+    shortfalls: tuple[ShortfallReport, ...] = ()
+    #: If this is only the last word of a lost owner: when that was lost, in seconds since 1970. Otherwise None.
+    as_of: float | None = None
 
     @property
     def condition(self) -> str:
-        """The state as every view shows it: recovering may be waiting, moving or loading, and ready may be asleep."""
+        """The state as views show it: recovering may be waiting, moving or loading, and ready asleep or degraded."""
         is_told = self.state == JobState.RECOVERING or self.told_condition == ASLEEP
-        return (is_told and self.told_condition) or self.state
+        return shown_condition((is_told and self.told_condition) or self.state, self.shortfalls)
 
     @property
     def plan(self) -> Plan | None:
@@ -144,6 +155,7 @@ class JobStatus:
         Raises:
             MeshError: A document in the message is not JSON.
         """
+        observed = document_from(message.observed_json) if message.observed_json else {}
         return cls(
             id=message.job,
             model=message.model,
@@ -175,6 +187,10 @@ class JobStatus:
             sites=tuple(message.sites),
             adapters=tuple(message.adapters),
             progress=tuple(_loading_steps(message)),
+            rings=tuple(observed.get("rings", ())),
+            standbys=tuple(observed.get("standbys", ())),
+            shortfalls=tuple(observed.get("shortfalls", ())),
+            as_of=observed.get("as_of"),
         )
 
 

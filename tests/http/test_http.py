@@ -42,8 +42,10 @@ from mesh.daemon.owner.requests.timeline import Timeline
 from mesh.errors import AddressInUse, ConfigError
 from mesh.identity.authority.authority import Authority
 from mesh.identity.certificate import tls_name
+from mesh.protocol.observed import Observed, SeenRing
 from mesh.protocol.survival import Survival
 from tests.support.fuzzing import rounds, spoilt
+from topology.workers import Worker, WorkerState
 
 #: How long a connection may live whose client has gone, in virtual time.
 GONE_S = 30.0
@@ -84,6 +86,12 @@ class Daemon:
 
     def recoveries_total(self) -> int:
         return 2
+
+    def observed(self):
+        return {"job-1": Observed((SeenRing("job-1", "missing", "", (), follows_load=False),))}
+
+    def workers(self):
+        return [Worker("job-1", "cpu0", WorkerState.IDLE)]
 
     def survivals(self):
         return {"job-1": Survival("", "ams", None, 600, 0.4, "region", goal_met=False)}
@@ -211,6 +219,9 @@ async def test_metrics_are_read_anew_at_each_scrape() -> None:
         ("isthmus_device_memory_free_bytes", "cpu0"): 50,
         ("isthmus_jobs", "serving"): 1,
         ("isthmus_jobs", "failed"): 1,
+        ("isthmus_rings", "job-1"): 1,
+        ("isthmus_standbys", "job-1"): 0,
+        **{("isthmus_workers", state): state == "idle" for state in WorkerState},
         ("isthmus_tokens_total", ""): 7,
         ("isthmus_recoveries_total", ""): 2,
         ("isthmus_recovery_step_seconds_total", "noticed"): 1.5,

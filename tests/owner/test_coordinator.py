@@ -98,6 +98,7 @@ async def test_a_lost_site_costs_no_token_and_repeats_none(tmp_path, autojump_cl
             tokens, _, last = await tokens_of(world, request(20), lose)
         assert tokens == expected(20)
         (pause,) = json.loads(last.timings_json)["pauses"]
+        assert pause["cause"]
         assert pause["seconds"] == json.loads(last.timings_json)["longest_gap_s"] > STEP_S
         job = world.coordinator.job
         assert job.counter == 2

@@ -240,7 +240,7 @@ async def test_an_account_knows_which_jobs_of_other_peers_it_may_use(nursery, is
     [({"held": {"b/cpu0": 1, "a/gpu0": 1}, "scaled": {"j-r1": {"c/cpu0": 1}}}, ["a", "b", "c"]), ({"held": 3}, [])],
 )
 def test_another_sites_job_is_listed_with_its_sites(entry, sites):
-    assert status_from_gossip("j", "a", convert_valid(entry, PublishedJob)).sites == sites
+    assert status_from_gossip("j", "a", convert_valid(entry, PublishedJob), {}).sites == sites
 
 
 @pytest.mark.parametrize(("kind", "arrived_at"), [("joined", 500), ("restarted", 500), ("dead", 0)])

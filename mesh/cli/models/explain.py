@@ -13,14 +13,11 @@ from mesh.cli.answer import Watch, answer
 from mesh.cli.frame import Debug, Json, Peer
 from mesh.cli.models.jobs import JobArgument
 from mesh.errors import MeshError
-from mesh.protocol.job_states import ASLEEP, JobState
+from mesh.protocol.job_states import ASLEEP, DEGRADED, JobState
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
     from mesh.client.blocking import Mesh
     from mesh.protocol.values import JobStatus
-    from topology.plan import Standby
 
 
 #: The width of the labels before the lines of the summary.
@@ -58,7 +55,7 @@ def explain(
             if status.state == JobState.READY and not status.workload:
                 found = mesh.describe(status.id)
                 described = {key: found.get(key) for key in ("requests", "constraints", "strategy")}
-            if status.waiting_for or status.condition == ASLEEP:
+            if status.waiting_for or status.condition in (ASLEEP, DEGRADED):
                 rows = mesh.status().get("sites") or ()
                 sites = {row["site"]: _state_of(row) for row in rows}
         return _Explained(status, described, sites)
@@ -81,30 +78,32 @@ def _state_of(site: Mapping[str, Any]) -> dict[str, Any]:
 def _show(found: _Explained, *, verbose: bool) -> None:
     from mesh.cli.models.summary import summary
     from mesh.cli.tables import say, show_plan
+    from mesh.cli.view.rings import ring_lines
     from mesh.protocol.advice import happening, next_step
 
     status, plan = found.status, found.status.plan
-    is_served = plan is not None and status.condition == JobState.READY
+    is_served = plan is not None and status.condition in (JobState.READY, DEGRADED)
     if plan is not None and is_served:
         for label, line in summary(status, plan, found.described).items():
             say(f"{label + ':':<{_LABEL}}{line}", indent=_LABEL)
-        if verbose:
+        if verbose or status.shortfalls:
             say("")
-    if verbose or not is_served:
+    if verbose or status.shortfalls or not is_served:
         after = f" (if that is lost: {', then '.join(status.successors)})" if status.successors and verbose else ""
         say(f"job {status.id}, {status.model}, owned by {status.owner}{after}: {status.condition}")
         say(happening(status, _progress, found.sites))
         if status.report.get("stages"):
             say(status.report["why"])
         say(f"next: {next_step(status, found.sites)}")
+    if plan is not None and (verbose or status.rings[1:] or status.standbys):
+        for line in ring_lines(status, plan.model):
+            say(line, indent=2)
     for fallback in status.fallbacks:
         suspect = fallback["suspect"]
         what = "GPU groups, after a failure" if suspect == "group" else f"{suspect}, after two crashes"
         say(f"it does without {what} at {fallback['cause']}")
     if not verbose:
         return
-    if plan is not None and plan.standbys:
-        say(_standbys(plan.standbys, status.standing_by))
     for recovery in status.recoveries:
         say(recovery_line(recovery), indent=2)
     if plan is not None:
@@ -116,12 +115,6 @@ def _progress(report: dict[str, Any]) -> str:
     from mesh.cli.models.training import progress_of
 
     return progress_of(report)
-
-
-def _standbys(wanted: Iterable[Standby], ready: Collection[str]) -> str:
-    """Format a line that lists the standbys and marks those that are not ready yet."""
-    lines = (f"{each.key} for stage {each.stage}{'' if each.key in ready else ' (not ready yet)'}" for each in wanted)
-    return f"standing by: {', '.join(lines)}"
 
 
 def recovery_line(recovery: Mapping[str, Any]) -> str:

@@ -15,6 +15,7 @@ def path_findings(data_dir: Path) -> Iterator[tuple[str, str, str, str]]:
     from mesh.cli.gaps import lost
     from mesh.cli.site.doctor_power import CAUSES
     from mesh.client.blocking import Mesh
+    from mesh.protocol.job_states import JOB_CAUSES
     from mesh.rpc.running import running
 
     peer = next((peer for peer in running() if Path(peer.data_dir) == data_dir), None)
@@ -22,7 +23,7 @@ def path_findings(data_dir: Path) -> Iterator[tuple[str, str, str, str]]:
         with Mesh(peer.called) as mesh:
             yield from findings_of(peer.site, mesh.topology())
             status = mesh.status()
-            for where, found, advice in lost(status, but=CAUSES):
+            for where, found, advice in lost(status, but=(*CAUSES, *JOB_CAUSES)):
                 yield f"contact with {where}", "notice", found, advice
 
 

@@ -12,8 +12,10 @@ from rich.cells import cell_len
 from mesh.cli.frame import printable
 from mesh.cli.load_meter import activity
 from mesh.cli.tables import say, size_of, table
+from mesh.cli.view.rings import age
 from mesh.cli.wrapping import terminal_width
-from mesh.protocol.job_states import ENDED, JobState
+from mesh.protocol.advice import lacks
+from mesh.protocol.job_states import DEGRADED, ENDED, JobState
 
 if TYPE_CHECKING:
     from mesh.protocol.values import JobStatus
@@ -95,9 +97,10 @@ def _note(job: JobStatus) -> str:
 
 
 def _conditions(job: JobStatus) -> list[str]:
-    waits = [f"waits for {job.waiting_for}"] if job.waiting_for and job.state not in ENDED else []
+    waits = f"waits for {job.waiting_for}" if job.waiting_for and job.state not in ENDED else ""
     expires = job.keep_alive_s and job.failure is None
-    return waits + ([f"ends after {job.keep_alive_s / 60:g} min without requests"] if expires else [])
+    ends = f"ends after {job.keep_alive_s / 60:g} min without requests" if expires else ""
+    return list(filter(None, (lacks(job) if job.condition == DEGRADED or job.as_of else waits, age(job), ends)))
 
 
 def _loaded(job: JobStatus) -> str:

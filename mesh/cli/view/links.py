@@ -10,6 +10,7 @@ from mesh.cli.answer import Watch, answer
 from mesh.cli.frame import Debug, Json, Peer
 from mesh.cli.gaps import Gap, lost
 from mesh.errors import ConfigError
+from mesh.protocol.job_states import JOB_CAUSES
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -64,7 +65,7 @@ def reach(*, peer: Peer = None, watch: Watch = False, json: Json = False, debug:
     gaps: list[Gap] = []
 
     def ask(mesh: Mesh) -> tuple[list[Gap], Snapshot]:
-        silent, snapshot = list(lost(mesh.status(), but=["no_path"])), mesh.topology()
+        silent, snapshot = list(lost(mesh.status(), but=["no_path", *JOB_CAUSES])), mesh.topology()
         gaps[:] = [*silent, *apart(pair_reports(snapshot).values())]
         return silent, snapshot
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from mesh.cli.tables import say, show_notices, size_of
@@ -16,7 +16,7 @@ from mesh.protocol.site_states import SiteState
 def show_overview(document: Mapping[str, Any]) -> None:
     """Print a peer's status, to which `mesh.cli.view.status.overview` has added the `served` models."""
     sites = [_site(row, document["site"]) for row in document["sites"]]
-    print_compact(sites, names=("devices",), right=("free",), notes=list(map(_power_note, document["sites"])))
+    print_compact(sites, names=("devices",), right=("free",), notes=list(map(_site_note, document["sites"])))
     say("")
     if served := document["served"]:
         rows, notes = [_model(job) for job in served], [job["note"] for job in served]
@@ -53,6 +53,17 @@ def _state(row: Mapping[str, Any], here: str) -> tuple[str, ...]:
     rtt_ms = row["rtt_ms"]
     distance = "" if rtt_ms is None else f"{rtt_ms:.{1 if rtt_ms < 9.95 else 0}f} ms"
     return row["state"], "this site" if row["site"] == here else row["path"], distance
+
+
+def _site_note(row: Mapping[str, Any]) -> str:
+    return "; ".join(filter(None, (_power_note(row), _idle_note(row.get("idle_workers", ())))))
+
+
+def _idle_note(workers: Sequence[Mapping[str, Any]]) -> str:
+    if not workers:
+        return ""
+    listed = (f"{each['device']} of job {each['job']} ({size_of(each['memory_bytes'])})" for each in workers)
+    return f"idle workers, whose memory counts as free: {', '.join(listed)}"
 
 
 def _power_note(row: Mapping[str, Any]) -> str:

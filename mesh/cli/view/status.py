@@ -13,7 +13,7 @@ import typer
 from mesh.cli.answer import Watch, answer, present
 from mesh.cli.frame import Debug, Json, Peer, note
 from mesh.errors import ConfigError, MeshError
-from mesh.protocol.job_states import ENDED, JobState
+from mesh.protocol.job_states import DEGRADED, ENDED, JobState
 from mesh.protocol.site_states import ANSWERING
 
 if TYPE_CHECKING:
@@ -59,19 +59,26 @@ def overview(mesh: Mesh) -> dict[str, Any]:
 
 
 def _served(mesh: Mesh, job: JobStatus, sites: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
+    from mesh.cli.view.rings import age, redundancy
     from mesh.protocol.advice import happening, next_step, transfers
     from mesh.protocol.figures import described_figures
+    from mesh.protocol.observed import GOAL
 
     found: dict[str, Any] = {"job": job.id, "name": next(iter(job.names), job.model), "condition": job.condition}
-    notes = [f"{happening(job, sites=sites)}; next: {next_step(job, sites)}" if job.waiting_for else job.workload]
-    if job.condition == JobState.READY:
-        notes.append(job.survival.get("line", ""))
-    if not job.waiting_for and sites.get(job.owner, {}).get("state") in ANSWERING:
+    is_serving = job.condition in (JobState.READY, DEGRADED)
+    waits = job.waiting_for and job.condition != DEGRADED  # the problems say what a degraded job lacks
+    notes = [f"{happening(job, sites=sites)}; next: {next_step(job, sites)}" if waits else job.workload]
+    if is_serving:
+        notes.append(redundancy(job))
+        if all(each["cause"] != GOAL for each in job.shortfalls):
+            notes.append(job.survival.get("line", ""))
+    notes.append(age(job))
+    if not waits and sites.get(job.owner, {}).get("state") in ANSWERING:
         with suppress(MeshError):
             described = mesh.describe(job.id)
             notes.insert(0, described.get("slow", ""))
             notes.append(transfers(described.get("progress", ())))
-            if job.condition == JobState.READY:
+            if is_serving:
                 found.update(described_figures(described))
     return {**found, "note": "; ".join(filter(None, notes))}
 

@@ -6,7 +6,7 @@ Names, regions and errors come from other sites. They are sent as strings, which
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -16,7 +16,7 @@ from mesh.config.values import location
 from mesh.daemon.dashboard.failures import FAILURES, read_failures
 from mesh.daemon.dashboard.journal import Journal, Seen
 from mesh.daemon.jobs.published import Elsewhere, PublishedJob
-from mesh.daemon.network.presence import devices_of
+from mesh.daemon.network.presence import devices_of, idle_workers
 from mesh.daemon.network.site_entries import as_mapping
 from mesh.daemon.owner import figures
 from mesh.daemon.owner.job import OwnedJob
@@ -50,10 +50,12 @@ class Documents:
         problems: Callable[[], Iterable[Problem]] = tuple,
         states: Callable[[], dict[str, dict[str, Any]]] = dict,
         sleeping: Callable[[], dict[str, tuple[Site, Any]]] = dict,
+        lost_at: Callable[[], Mapping[str, float]] = dict,
         wall: Callable[[], float] = time.time,
     ) -> None:
         """`elsewhere()` returns the jobs of other peers. `cluster` is None for a peer without an identity. `tell` is
-        called with each event. `states` and `sleeping` are those of `Presence`. `wall()` returns seconds since 1970.
+        called with each event. `states` and `sleeping` are those of `Presence`, and `lost_at` is that of `Peer`.
+        `wall()` returns seconds since 1970.
         """
         self.journal = Journal(wall, tell)
         self._wall = wall
@@ -65,6 +67,7 @@ class Documents:
         self._problems = problems
         self._states = states
         self._sleeping = sleeping
+        self._lost_at = lost_at
         self._cluster = cluster
 
     def topics(self) -> dict[str, Callable[[], Any]]:
@@ -96,6 +99,7 @@ class Documents:
                 "price_per_hour": site.price_per_hour + sum(each.price_per_hour for each in site.devices),
                 "location": _location(as_mapping(entry).get("location")),
                 "devices": devices_of(site, entry),
+                "idle_workers": idle_workers(site.workers),
             }
             for site, entry in (live | self._sleeping()).values()
         }
@@ -119,7 +123,7 @@ class Documents:
                 "model": job.model_name,
                 "names": job.names,
                 "state": job.state,
-                "condition": job.condition,
+                "condition": job.observed.condition(job.condition),
                 "owner": job.owner,
                 "epoch": job.counter,
                 "user": job.rights.submitter,
@@ -128,21 +132,23 @@ class Documents:
                 "advice": figures.advice(job, states),
                 "workload": job.workload,
                 **({"survival": job.survival.line} if job.survival else {}),
+                **job.observed.to_dict(),
                 **figures.progress(job),
             }
             for job in (coordinator.job for coordinator in self._registry)
         ]
-        return own + self._remote_jobs(states)
+        others = self._remote_entries().items()
+        return own + [_remote_job(job, owner, entry, states, self._lost_at()) for job, (owner, entry) in others]
 
-    def _remote_jobs(self, states: dict[str, dict[str, Any]]) -> list[dict[str, Any]]:
+    def _remote_entries(self) -> dict[str, tuple[str, PublishedJob]]:
         """The last jobs that failed at other peers, then their live jobs. A failure never hides a live job."""
         live, own = self._elsewhere(), {coordinator.job.id for coordinator in self._registry}
-        failed = [
-            _remote_job(job, site, replace(entry, state=str(JobState.FAILED)), states) | {"error": entry.error}
+        failed = {
+            job: (site, replace(entry, state=str(JobState.FAILED)))
             for job, (site, entry) in read_failures(self._gossip).items()
             if job not in live and job not in own and site != self._view.site
-        ]
-        return failed + [_remote_job(job, owner, entry, states) for job, (owner, entry) in live.items()]
+        }
+        return {**failed, **live}
 
     def serving(self) -> dict[str, Any]:
         """The current serving statistics of this peer's jobs. `at` is the time of the reading, in seconds."""
@@ -165,9 +171,9 @@ class Documents:
     def note_jobs(self) -> None:
         """Record the changes of all known jobs in the journal."""
         seen = {job.id: _seen(job) for job in (coordinator.job for coordinator in self._registry)}
-        for job in self._remote_jobs({}):
-            name = _name(job["names"], job["model"])
-            seen[job["job"]] = Seen(name, job["state"], job["epoch"], job["error"], condition=job["condition"])
+        for job, (owner, entry) in self._remote_entries().items():
+            name, observed = _name(entry.names, entry.model), entry.seen(owner, self._lost_at())
+            seen[job] = Seen(name, entry.state, entry.epoch, entry.error, None, entry.condition, observed.shortfalls)
         self.journal.jobs(seen)
 
 
@@ -175,7 +181,8 @@ def _seen(job: OwnedJob) -> Seen:
     log = job.recovery_log
     details = {str(JobState.RECOVERING): log.last_loss, MOVING: job.shown_log.cause, WAITING: job.waiting}
     detail = str(job.error or "") if job.ended else details.get(job.condition, "")
-    return Seen(_name(job.names, job.model_name), job.state, job.counter, detail, log.finished, job.condition)
+    name = _name(job.names, job.model_name)
+    return Seen(name, job.state, job.counter, detail, log.finished, job.condition, job.observed.shortfalls)
 
 
 def _name(names: Iterable[str], model: str) -> str:
@@ -183,8 +190,10 @@ def _name(names: Iterable[str], model: str) -> str:
     return next(iter(names), "") or model
 
 
-def _remote_job(job: str, owner: str, entry: PublishedJob, states: dict[str, dict[str, Any]]) -> dict[str, Any]:
-    status = JobStatus.from_wire(status_from_gossip(job, owner, entry))
+def _remote_job(
+    job: str, owner: str, entry: PublishedJob, states: dict[str, dict[str, Any]], lost_at: Mapping[str, float]
+) -> dict[str, Any]:
+    status = JobStatus.from_wire(status_from_gossip(job, owner, entry, lost_at))
     return {
         **({"advice": figures.advice_for(status, states)} if entry.waiting else {}),
         **({"survival": entry.survival} if entry.survival else {}),
@@ -197,8 +206,9 @@ def _remote_job(job: str, owner: str, entry: PublishedJob, states: dict[str, dic
         "epoch": entry.epoch,
         "user": entry.user,
         "held": {at: int(size) for at, size in entry.held.items()},
-        "error": "",
+        "error": entry.error,
         "workload": entry.workload,
+        **entry.seen(owner, lost_at).to_dict(),
     }
 
 

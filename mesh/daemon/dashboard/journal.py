@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from mesh.daemon.owner.recovery import Recovery
-from mesh.protocol.job_states import ENDED, WAITING, JobState
+from mesh.protocol.job_states import DEGRADED, ENDED, WAITING, JobState
+from mesh.protocol.observed import Shortfall
 
 #: Events that are kept.
 KEPT = 200
@@ -22,7 +23,7 @@ MEMBER_TEXTS = {
     "restarted": "was started again",
 }
 #: Events that somebody should look at.
-_GRAVE = {"dead", "suspect", JobState.FAILED, JobState.RECOVERING, WAITING}
+_GRAVE = {"dead", "suspect", JobState.FAILED, JobState.RECOVERING, WAITING, DEGRADED}
 
 
 class Seen(NamedTuple):
@@ -37,6 +38,7 @@ class Seen(NamedTuple):
     recovery: Recovery | None = None
     #: The state as people are told it, if that is another word.
     condition: str = ""
+    shortfalls: tuple[Shortfall, ...] = ()
 
 
 class Journal:
@@ -51,6 +53,8 @@ class Journal:
         self._wall = wall
         self._jobs: dict[str, Seen] = {}
         self._broke_s: dict[str, float] = {}
+        #: By job: the causes of the shortfalls that it had when it was last ready.
+        self._lacked: dict[str, list[str]] = {}
 
     def member(self, kind: str, site: str) -> None:
         """Record a gossip event about a site. Events that are not about membership are ignored."""
@@ -79,7 +83,20 @@ class Journal:
             if self._jobs[job].state not in ENDED:
                 self._note("ended", self._jobs[job].name, "ended", job)
             self._broke_s.pop(job, None)
+            self._lacked.pop(job, None)
         self._jobs = dict(jobs)
+        for job, seen in jobs.items():
+            if seen.state == JobState.READY:
+                self._note_shortfalls(job, seen)
+
+    def _note_shortfalls(self, job: str, seen: Seen) -> None:
+        """Record that a job lacks something more, or nothing any more. A reason that changes is no event."""
+        before, self._lacked[job] = self._lacked.get(job, []), [each.cause for each in seen.shortfalls]
+        for cause in Counter(self._lacked[job]) - Counter(before):
+            found = "; ".join(each.found for each in seen.shortfalls if each.cause == cause)
+            self._note(DEGRADED, seen.name, f"{DEGRADED}: it {found}", job)
+        if before and not seen.shortfalls:
+            self._note(JobState.READY, seen.name, "lacks nothing any more", job)
 
     def _note(self, kind: str, who: str, text: str, job: str = "", recovery: dict[str, Any] | None = None) -> None:
         event = {"at": round(self._wall(), 3), "who": who, "text": text, "grave": kind in _GRAVE}

@@ -9,6 +9,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import astuple
 
 from mesh.common.codec import Natural
+from mesh.protocol.observed import Observed
 from topology.constraints import PRIORITIES
 from topology.plan import FallbackMemory
 
@@ -59,7 +60,7 @@ class PublishedJob(Struct, rename={"granted": "for"}):
     confined: bool = False
     #: See `OwnedJob.is_protected`.
     protected: bool = False
-    #: See `JobStatus.condition`. Empty if it is the `state`.
+    #: See `OwnedJob.condition`. Empty if it is the `state`.
     condition: str = ""
     #: See `mesh.protocol.survival.Survival.line`.
     survival: str = ""
@@ -71,6 +72,8 @@ class PublishedJob(Struct, rename={"granted": "for"}):
     requested: bool = False
     #: The fields of each of `OwnedJob.fallback_memory`.
     fallbacks: tuple[tuple[tuple[str, ...], Sizes, bool], ...] = ()
+    #: See `OwnedJob.observed`. Read it with `seen`.
+    observed: Observed = Observed()
 
     @property
     def fallback_memory(self) -> tuple[FallbackMemory, ...]:
@@ -80,10 +83,15 @@ class PublishedJob(Struct, rename={"granted": "for"}):
             for lost, sizes, is_for_goal in self.fallbacks
         )
 
+    def seen(self, owner: str, lost_at: Mapping[str, float]) -> Observed:
+        """What another site knows of the job of this `owner`. `lost_at` has when each lost site was lost."""
+        return self.observed.without_owner(owner, lost_at[owner]) if owner in lost_at else self.observed
+
     def to_entry(self, always: tuple[str, ...] = ()) -> dict[str, Any]:
         """The fields that differ from their defaults, and those named in `always`."""
         fields = zip(self.__struct_encode_fields__, astuple(self), _DEFAULTS, strict=True)
-        return {key: value for key, value, default in fields if value != default or key in always}
+        entry = {key: value for key, value, default in fields if value != default or key in always}
+        return entry | ({"observed": self.observed.to_dict()} if "observed" in entry else {})
 
 
 _DEFAULTS: Final = astuple(PublishedJob())

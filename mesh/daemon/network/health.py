@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from mesh.common.address import outbound_site
 from mesh.gossip.membership.absent import KnownSite
+from mesh.protocol.observed import OWNER, Observed
 from topology.network.pair_report import PairReport
 
 #: A certificate with fewer days left should have been renewed weeks ago.
@@ -19,7 +20,7 @@ EXPIRY_DAYS: Final = 60
 
 
 class Problem(NamedTuple):
-    """Something that is wrong with a site, a pair or an address. `cause` is a word for programs."""
+    """Something that is wrong with a site, a pair, an address or a job. `cause` is a word for programs."""
 
     where: str
     cause: str
@@ -54,6 +55,8 @@ class Observations:
     incompatible: Mapping[str, str] = field(default_factory=dict)
     #: See `mesh.daemon.power.service.Power.described`.
     power: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    #: The mesh's jobs, by id.
+    jobs: Mapping[str, Observed] = field(default_factory=dict)
 
 
 def problems(seen: Observations) -> list[Problem]:
@@ -79,7 +82,15 @@ def problems(seen: Observations) -> list[Problem]:
         *_incompatible(seen, others),
         *_expiring(seen),
         *_power(seen),
+        *_shortfalls(seen),
     ]
+
+
+def _shortfalls(seen: Observations) -> Iterator[Problem]:
+    for job, observed in seen.jobs.items():
+        for each in observed.shortfalls:
+            advice = "bring that site back" if each.cause == OWNER else f"see `mesh explain {job}`"
+            yield Problem(f"job {job}", each.cause, each.found, advice)
 
 
 def _power(seen: Observations) -> Iterator[Problem]:

@@ -6,16 +6,18 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from mesh.common.memo import once_per_document
+from mesh.daemon.jobs.ids import job_of_ring
 from mesh.daemon.network.device_entries import each_device
 from mesh.daemon.network.site_entries import MALFORMED, as_mapping, read_site
 from mesh.protocol.site_states import BY_OWNER, BY_TERMS, PREEMPTED, STOPPED, SiteState
 from topology.network.eligible import SiteLabels
 from topology.network.pair_report import pair_reports
+from topology.workers import Worker, WorkerState
 
 if TYPE_CHECKING:
     from mesh.daemon.network.view import MeshView
@@ -81,7 +83,7 @@ class Presence:
         return {name: found for name in away if (found := self.remembered(name)) is not None}
 
     def rows(self, view: MeshView) -> list[dict[str, Any]]:
-        """The `states`, each with the site's `devices`, and the `path` to it from here with its `rtt_ms`."""
+        """The `states`, each with the site's `devices` and `idle_workers`, and the `path` to it with its `rtt_ms`."""
         snapshot = view.recent()
         # A relayed path consists of the relay's links. All other links would only cost time.
         ends = {view.site, *(link.via for link in snapshot.links if view.site in (link.source, link.target))}
@@ -97,6 +99,7 @@ class Presence:
                     "site": name,
                     **state,
                     "devices": devices_of(site, capabilities) if site else [],
+                    "idle_workers": idle_workers(view.workers(name)),
                     "path": report.path if report else "",
                     "rtt_ms": round(report.rtt_s * 1e3, 2) if report and report.rtt_s is not None else None,
                 }
@@ -126,6 +129,15 @@ def site_state(membership: str, load: Mapping[str, Any], power: Mapping[str, Any
     if load.get("paused"):
         return SiteState.PAUSED, BY_TERMS if load["paused"] == "terms" else BY_OWNER
     return SiteState.DRAINING if load.get("drained") is True else SiteState.ONLINE, ""
+
+
+def idle_workers(workers: Iterable[Worker]) -> list[dict[str, Any]]:
+    """Describe the idle ones of a site's workers. Every user sees this, so it names their jobs and not their models."""
+    return [
+        {"job": job_of_ring(each.ring), "device": each.device, "memory_bytes": sum(each.memory_bytes.values())}
+        for each in workers
+        if each.state is WorkerState.IDLE
+    ]
 
 
 def processor_name(model: str) -> str:

@@ -6,6 +6,7 @@
   ring, and a submission's path continues there.
 - `rings.reconciler` starts and ends further rings, standbys and mirrors.
 - `rings.survival` says what a loss would cost, has spare copies made, and restores the job's goal.
+- `_publish_observed` tells watchers and other sites when the hosts report something new about the job's workers.
 
 The job fails when its last hope does: a ring that gives up while no other ring covers it. The base class, `Workload`,
 has what a served model shares with a training: cancelling, failing, and releasing the workers at the end.
@@ -16,7 +17,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Protocol
+from typing import Final, Protocol
 
 import trio
 
@@ -49,6 +50,9 @@ from mesh.wire.v1 import mesh_pb2
 from topology import Plan
 
 logger = logging.getLogger(__name__)
+
+#: The time between two looks at what the hosts report.
+OBSERVE_S: Final = 1.0
 
 #: Prepares a job that was restored from disk, before its first ring runs: see `mesh.daemon.owner.restart.revival`.
 Revive = Callable[[OwnedJob, RingRunner], Awaitable[None]]
@@ -105,6 +109,7 @@ class Coordinator(Workload):
             sources: Tells whether a model's files were replaced, or lie only at sleeping sites.
         """
         super().__init__(job, on_change)
+        job.hosts = view
         self._sources = sources
         self.cache_keys = CacheKeys(job, view, spawn)
         quota_left = partial(other_jobs.quota_left, job)
@@ -163,10 +168,19 @@ class Coordinator(Workload):
             self._reconciler = Reconciler(self._context, self.rings, nursery)
             self.rings.run(nursery, fail)
             nursery.start_soon(SurvivalWatch(self._context, self.rings).run)
+            nursery.start_soon(self._publish_observed)
             try:
                 await self._reconciler.run()
             finally:
                 self._reconciler = None
+
+    async def _publish_observed(self) -> None:
+        published = self.job.observed
+        while True:
+            await trio.sleep(OBSERVE_S)
+            if published != (published := self.job.observe()):
+                self.job.notify()
+                self._on_change()
 
     # ---------------------------------------------------------------- for the job's rings (`JobControl`)
 

@@ -105,7 +105,7 @@ def described(
         **({"slow": line} if (line := slowness(job)) else {}),
         "left_out": [each._asdict() for each in excluded if each.what not in used],
         "strategy": job.strategy,
-        "recoveries": [recovery.to_dict() for recovery in job.recovery_log.last],
+        "recoveries": [recovery.to_dict() for recovery in job.recovery_log.last if recovery.is_over],
         "survival": job.survival and asdict(job.survival),
         "positions": job.recent_positions,
         "constraints": {key: value for key, value in job.constraints.items() if key not in _NOT_DESCRIBED},

@@ -11,6 +11,7 @@ import trio
 from mesh.daemon.jobs.memory import LOWEST, Claimant, Purpose
 from mesh.daemon.jobs.progress import JobProgress
 from mesh.daemon.jobs.rights import Rights
+from mesh.daemon.owner.observing import Hosts, observe
 from mesh.daemon.owner.recovery import RecoveryLog
 from mesh.daemon.owner.ring_state import RingSet, RingState
 from mesh.daemon.owner.state.recent_requests import RecentRequests
@@ -19,6 +20,7 @@ from mesh.errors import UNLOADED, RequestError
 from mesh.names.fingerprint import UNKNOWN, Fingerprint
 from mesh.names.reference import ModelRef
 from mesh.protocol.job_states import ASLEEP, ENDED, WAITING, JobState
+from mesh.protocol.observed import Observed
 from mesh.protocol.survival import Survival
 from mesh.weights.locate import shown
 from mesh.wire.v1 import mesh_pb2
@@ -87,6 +89,9 @@ class OwnedJob(RingSet):
     successors: Successors = field(default_factory=Successors)
     recent_requests: RecentRequests = field(default_factory=RecentRequests, repr=False)
 
+    #: Tells what the hosts report, once the job has a coordinator.
+    hosts: Hosts | None = field(default=None, repr=False)
+    _observed: Observed | None = field(default=None, repr=False)
     _plan_cache: tuple[tuple[object, ...], str] = field(default=((), ""), repr=False)
 
     def __post_init__(self) -> None:
@@ -187,11 +192,28 @@ class OwnedJob(RingSet):
 
     @property
     def condition(self) -> str:
-        """The state as people are told it: see `RecoveryLog.condition`."""
+        """What the job does, as people are told it: see `RecoveryLog.condition`. Views show `Observed.condition`."""
         if self.is_asleep:
             return ASLEEP
         is_down = self.state == JobState.RECOVERING and not self.workload
         return self.shown_log.condition(self.waiting) if is_down else str(self.state)
+
+    @property
+    def observed(self) -> Observed:
+        """Its rings and standbys, and what it lacks, as of its last change or of the last `observe`."""
+        return self._observed or self.observe()
+
+    def observe(self) -> Observed:
+        """Look at what the hosts report now."""
+        if self.hosts is None or self.plan is None or self.ended:
+            return Observed()
+        self._observed = observe(self, self.survival, self.hosts)
+        return self._observed
+
+    def notify(self) -> None:
+        """Wake the tasks that wait for a change of the job."""
+        self._observed = None
+        super().notify()
 
     @property
     def shown_progress(self) -> JobProgress:
@@ -312,6 +334,7 @@ class OwnedJob(RingSet):
             keep_alive_s=0.0 if self.held else self.keep_alive_s,
             workload=self.workload,
             context_may_grow=self.context_may_grow,
+            observed_json=self.observed.to_json(),
             standing_by=sorted(worker for ring in self.rings for worker in ring.standbys.ready),
         )
 

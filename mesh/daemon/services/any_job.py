@@ -14,7 +14,7 @@ has taken the job over, fra sends it the request together with those 20 tokens. 
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, aclosing, suppress
 from dataclasses import replace
 from typing import Any
@@ -302,7 +302,7 @@ class AnyJob:
                 return coordinator.job.status()
         for job, (owner, entry) in self._elsewhere().items():
             if mark(owner, key) in entry.asked:
-                return status_from_gossip(job, owner, entry)
+                return status_from_gossip(job, owner, entry, {})
         return None
 
     def shown_to(self, caller: Caller, status: mesh_pb2.JobStatus) -> mesh_pb2.JobStatus:
@@ -607,8 +607,8 @@ class AnyJob:
             owner.close()
 
 
-def status_from_gossip(job: str, owner: str, entry: PublishedJob) -> mesh_pb2.JobStatus:
-    """Build the `JobStatus` of another peer's job from its gossip entry."""
+def status_from_gossip(job: str, owner: str, entry: PublishedJob, lost_at: Mapping[str, float]) -> mesh_pb2.JobStatus:
+    """Build the `JobStatus` of another peer's job from its gossip entry. For `lost_at` see `PublishedJob.seen`."""
     _, (counter, _) = claim_of(owner, entry)
     return mesh_pb2.JobStatus(
         job=job,
@@ -622,6 +622,7 @@ def status_from_gossip(job: str, owner: str, entry: PublishedJob) -> mesh_pb2.Jo
         successors=entry.successors,
         waiting_for=entry.waiting or entry.waking,
         survival_json=json.dumps({"line": entry.survival}) if entry.survival else "",
+        observed_json=entry.seen(owner, lost_at).to_json(),
         workload=entry.workload,
         sites=sorted({device.partition("/")[0] for held in (entry.held, *entry.scaled.values()) for device in held}),
         adapters=entry.adapters[:MAX_ADAPTERS],

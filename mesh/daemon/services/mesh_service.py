@@ -76,6 +76,9 @@ class LocalPeer(Protocol):
     def elsewhere(self) -> Mapping[str, tuple[str, PublishedJob]]:
         """Return the owner and the gossip entry of each job of another peer, by the job's id."""
 
+    def lost_at(self) -> Mapping[str, float]:
+        """Return when each site that is offline was lost, in Unix time."""
+
     def forget(self, site: str) -> bool:
         """Drop a lost site, and return whether there was one."""
 
@@ -360,8 +363,8 @@ class MeshServicer:
         """Return the status of every known job, beginning with those that this peer owns."""
         for_client = self._jobs.for_client
         own = [for_client(coordinator.job.status()) for coordinator in self._registry]
-        others = self._peer.elsewhere().items()
-        return own + [for_client(status_from_gossip(job, owner, entry), entry) for job, (owner, entry) in others]
+        others, lost_at = self._peer.elsewhere().items(), self._peer.lost_at()
+        return own + [for_client(status_from_gossip(job, at, entry, lost_at), entry) for job, (at, entry) in others]
 
     async def Cancel(self, request: mesh_pb2.JobRef, context: CallContext) -> mesh_pb2.JobStatus:
         """End a job; returns when it has ended."""

@@ -517,6 +517,7 @@ class JobStatus(_message.Message):
     CONTEXT_MAY_GROW_FIELD_NUMBER: _builtins.int
     MODELFILE_JSON_FIELD_NUMBER: _builtins.int
     SURVIVAL_JSON_FIELD_NUMBER: _builtins.int
+    OBSERVED_JSON_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     model: _builtins.str
     state: _builtins.str
@@ -560,6 +561,8 @@ class JobStatus(_message.Message):
     """in the answer to Submit: the Modelfile of the submitted name; empty without one"""
     survival_json: _builtins.str
     """what the loss of a site would cost: mesh.protocol.survival.Survival; empty if unknown"""
+    observed_json: _builtins.str
+    """its rings and standbys, and what it lacks: mesh.protocol.observed.Observed"""
     @_builtins.property
     def granted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """who else may use it"""
@@ -632,10 +635,11 @@ class JobStatus(_message.Message):
         context_may_grow: _builtins.bool = ...,
         modelfile_json: _builtins.str = ...,
         survival_json: _builtins.str = ...,
+        observed_json: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["prompt_peers", b"prompt_peers"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adapters", b"adapters", "condition", b"condition", "context_may_grow", b"context_may_grow", "epoch", b"epoch", "error", b"error", "error_code", b"error_code", "fallbacks_json", b"fallbacks_json", "granted", b"granted", "job", b"job", "keep_alive_s", b"keep_alive_s", "loaded_bytes", b"loaded_bytes", "model", b"model", "modelfile_json", b"modelfile_json", "names", b"names", "owner", b"owner", "peers", b"peers", "plan_json", b"plan_json", "progress", b"progress", "prompt_peers", b"prompt_peers", "recoveries_json", b"recoveries_json", "recovering_from", b"recovering_from", "report_json", b"report_json", "shared", b"shared", "sites", b"sites", "standing_by", b"standing_by", "state", b"state", "submitter", b"submitter", "successors", b"successors", "survival_json", b"survival_json", "total_bytes", b"total_bytes", "verifying", b"verifying", "waiting_for", b"waiting_for", "workload", b"workload"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adapters", b"adapters", "condition", b"condition", "context_may_grow", b"context_may_grow", "epoch", b"epoch", "error", b"error", "error_code", b"error_code", "fallbacks_json", b"fallbacks_json", "granted", b"granted", "job", b"job", "keep_alive_s", b"keep_alive_s", "loaded_bytes", b"loaded_bytes", "model", b"model", "modelfile_json", b"modelfile_json", "names", b"names", "observed_json", b"observed_json", "owner", b"owner", "peers", b"peers", "plan_json", b"plan_json", "progress", b"progress", "prompt_peers", b"prompt_peers", "recoveries_json", b"recoveries_json", "recovering_from", b"recovering_from", "report_json", b"report_json", "shared", b"shared", "sites", b"sites", "standing_by", b"standing_by", "state", b"state", "submitter", b"submitter", "successors", b"successors", "survival_json", b"survival_json", "total_bytes", b"total_bytes", "verifying", b"verifying", "waiting_for", b"waiting_for", "workload", b"workload"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,7 +12,7 @@ import trio
 import mesh
 from mesh.client import aio
 from mesh.daemon.dashboard.journal import KEPT, MEMBER_TEXTS
-from mesh.protocol.job_states import JobState
+from mesh.protocol.job_states import DEGRADED, JobState
 from mesh.protocol.values import JobStatus
 from simulations.processes import Fleet
 from simulations.rehearsal.observations import Observations, ObservedJob, ObservedMember, ObservedTransfer
@@ -108,7 +108,7 @@ class Watcher:
         size_bytes = sum(copy.size_bytes for copy in disk.copies) if disk else 0
         if (new_bytes := size_bytes - self._disk_bytes.setdefault(name, size_bytes)) > 0:
             self._disk_bytes[name] = size_bytes
-            is_spare = all(status.condition == JobState.READY for status in self._latest.values())
+            is_spare = all(_doing(status) == JobState.READY for status in self._latest.values())
             at_s = time.time() - self.zero_s
             self.observations.transfers.append(ObservedTransfer(at_s, SOURCE, name, new_bytes, is_spare))
 
@@ -119,13 +119,18 @@ def observed_job(name: str, status: JobStatus, at_s: float) -> ObservedJob:
         at_s=at_s,
         job=name,
         owner=status.owner,
-        state=status.condition,
+        state=_doing(status),
         detail=status.error or status.waiting_for or status.recovering_from,
         plan=status.plan,
         ready_standbys=status.standing_by,
         fetching_at=_sites_in(status, "receiving"),
         loading_at=_sites_in(status, "loading"),
     )
+
+
+def _doing(status: JobStatus) -> str:
+    """A job's condition, in which one that serves is ready whatever it lacks."""
+    return status.state if status.condition == DEGRADED else status.condition
 
 
 def _sites_in(status: JobStatus, step: str) -> tuple[str, ...]:

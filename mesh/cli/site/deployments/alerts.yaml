@@ -54,6 +54,20 @@ groups:
       severity: warning
     annotations:
       summary: 'A job of {{ $labels.site }} has been loading for two hours. How far it is: mesh explain JOB'
+  - alert: IsthmusRingMissing
+    expr: isthmus_rings{state='missing'} > 0
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: 'A job of {{ $labels.site }} lacks a ring. Which, and why: mesh status'
+  - alert: IsthmusStandbyMissing
+    expr: isthmus_standbys{state='missing'} > 0
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: 'A job of {{ $labels.site }} lacks a standby. Which, and why: mesh status'
   - alert: IsthmusSurvivalGoalUnmet
     expr: isthmus_survival_goal_met == 0
     for: 5m

@@ -15,8 +15,11 @@ from prometheus_client.registry import Collector
 from mesh.daemon.http.monitoring.request_metrics import RequestCollector
 from mesh.daemon.network.health import Problem
 from mesh.daemon.owner.requests.counters import RequestTotals
+from mesh.protocol.job_states import JobState
+from mesh.protocol.observed import MISSING, Observed
 from mesh.protocol.site_states import SiteState
 from mesh.protocol.survival import Survival
+from topology.workers import Worker, WorkerState
 
 #: Every state is always present, so that a query sees a zero and not an absence.
 MEMBER_STATES = ("alive", "suspect", "dead", "left")
@@ -92,6 +95,14 @@ class Observer(Protocol):
         """What the loss of a site would cost, by job of this peer."""
         ...
 
+    def observed(self) -> Mapping[str, Observed]:
+        """The rings and standbys, by job of this peer."""
+        ...
+
+    def workers(self) -> Iterable[Worker]:
+        """The workers of this site."""
+        ...
+
     def served(self) -> Mapping[str, RequestTotals]:
         """The request totals of this site's jobs, by model, since the daemon started."""
         ...
@@ -145,6 +156,7 @@ class _PeerCollector(Collector):
         for state, count in sorted(Counter(observer.jobs().values()).items()):
             jobs.add_metric([state], count)
         yield jobs
+        yield from _observed_metrics(observer.observed(), observer.workers())
         yield CounterMetricFamily("isthmus_tokens", "Tokens generated.", value=observer.tokens_total())
         yield CounterMetricFamily("isthmus_recoveries", "Recoveries of jobs.", value=observer.recoveries_total())
         steps = CounterMetricFamily(
@@ -197,6 +209,23 @@ def build_registry(observer: Observer, names: str = "") -> CollectorRegistry:
         registry.register(_PeerCollector(observer))
         registry.register(RequestCollector(observer.served, "isthmus_"))
     return registry
+
+
+def _observed_metrics(jobs: Mapping[str, Observed], workers: Iterable[Worker]) -> Iterator[GaugeMetricFamily]:
+    rings = GaugeMetricFamily("isthmus_rings", "Rings of this site's jobs, by state.", labels=["job", "state"])
+    standbys = GaugeMetricFamily(
+        "isthmus_standbys", "Standbys and mirrors of this site's jobs, by state.", labels=["job", "state"]
+    )
+    for job, observed in sorted(jobs.items()):
+        for family, parts in ((rings, observed.rings), (standbys, observed.standbys)) if observed.rings else ():
+            by_state = Counter(each.state for each in parts)
+            for state in dict.fromkeys((str(JobState.READY), MISSING, *sorted(by_state))):
+                family.add_metric([job, state], by_state[state])
+    hosted = GaugeMetricFamily("isthmus_workers", "Workers of this site, by state.", labels=["state"])
+    counts = Counter(each.state for each in workers)
+    for state in WorkerState:
+        hosted.add_metric([str(state)], counts[state])
+    yield from (rings, standbys, hosted)
 
 
 def _survival_metrics(survivals: Mapping[str, Survival]) -> Iterator[GaugeMetricFamily]:

@@ -719,7 +719,7 @@ class RequestManager:
         for request in self.live:
             if request.started_with is not None:
                 request.recoveries += 1
-                request.timeline.lost()
+                request.timeline.lost(self.ring.recovery_log.cause or reason)
         for request in poisoned:
             broke = f"the ring broke {request.breaks} times in a row under request {request.name}"
             request.fail(RequestError(f"{broke}; last: {reason}"))

@@ -47,18 +47,19 @@ class Timeline:
     stages: dict[str, list[float]] = field(default_factory=dict)
     #: Seconds on the way from one stage's rank 0 to the next one's.
     links: dict[tuple[str, str], float] = field(default_factory=dict)
-    #: For each recovery: when the last token before it came, relative to the start, and the gap to the next token.
-    pauses: list[tuple[float, float]] = field(default_factory=list)
-    _paused: bool = False
+    #: For each recovery: when the last token before it came, from the start, the gap to the next token, and why.
+    pauses: list[tuple[float, float, str]] = field(default_factory=list)
+    #: The cause of the pause under way.
+    _paused_by: str | None = None
     _held_s: float = 0.0
 
     def token(self, now: float) -> float:
         """Record the arrival of a token, after `add`. Returns its time, less what it waited in its worker's batch."""
         before = self.started if self.last is None else self.last
         now, self._held_s = max(before, now - self._held_s), 0.0
-        if self._paused and len(self.pauses) < MAX_PAUSES:
-            self.pauses.append((before - self.started, now - before))
-        self._paused = False
+        if self._paused_by is not None and len(self.pauses) < MAX_PAUSES:
+            self.pauses.append((before - self.started, now - before, self._paused_by))
+        self._paused_by = None
         if self.first is None:
             self.first = now
         elif now - before > self.longest_gap_s:
@@ -66,9 +67,9 @@ class Timeline:
         self.last = now
         return now
 
-    def lost(self) -> None:
+    def lost(self, cause: str) -> None:
         """Record that the ring has failed, so that the gap until the next token counts as a recovery pause."""
-        self._paused = True
+        self._paused_by = self._paused_by or cause
 
     def add(self, timings: bytes) -> dict[str, Any]:
         """Add the workers' measurements of one pass: msgpack of `mesh.protocol.worker.TokenEvent.timings`.
@@ -118,7 +119,7 @@ class Timeline:
             "waiting_s": waited_s + sum(self.links.values()),
             **_named(self.stages, self.links),
             "turns": self.turns,
-            "pauses": [{"after_s": after_s, "seconds": seconds} for after_s, seconds in self.pauses],
+            "pauses": [dict(zip(("after_s", "seconds", "cause"), pause, strict=True)) for pause in self.pauses],
             **({"code_rms": self.code_rms, "code_worst": self.code_worst} if self.code_rms else {}),
             **self.counted,
         }

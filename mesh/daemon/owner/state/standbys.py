@@ -18,18 +18,21 @@ class StandbyState:
     failed: frozenset[str] = frozenset()
     #: The mirrors on idle devices (`rings.spares`).
     mirrors: tuple[PlacedMirror, ...] = ()
+    #: The standbys that have been ready, and so are missed if their workers are gone.
+    has_stood: frozenset[str] = frozenset()
 
     def loaded(self, worker: str) -> StandbyState:
         """The state after a standby has become ready."""
-        return replace(self, ready=self.ready | {worker}, failed=self.failed - {worker})
+        ready = self.ready | {worker}
+        return replace(self, ready=ready, failed=self.failed - {worker}, has_stood=self.has_stood | ready)
 
     def stopped(self, worker: str, *, failed: bool) -> StandbyState:
         """The state after a standby has `failed`, or its epoch has ended."""
         return replace(self, ready=self.ready - {worker}, failed=self.failed | {worker} if failed else self.failed)
 
     def planned(self, workers: Set[str]) -> StandbyState:
-        """The state once the plan has only these standbys: the failures of others are forgotten."""
-        return replace(self, failed=self.failed.intersection(workers))
+        """The state once the plan has only these standbys: what happened to others is forgotten."""
+        return replace(self, failed=self.failed.intersection(workers), has_stood=self.has_stood.intersection(workers))
 
     def mirrored(self, mirrors: Iterable[PlacedMirror]) -> StandbyState:
         """The state with these automatic mirrors in place of the present ones."""
