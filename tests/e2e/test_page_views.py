@@ -326,3 +326,50 @@ def test_usage_shows_tokens_by_user_and_device_time_by_site(visit):
     expect(given.nth(2)).to_have_text("2.5 h")
     expect(given.nth(4)).to_have_text("1.50")
     expect(tab.view.locator("#usage table").nth(2).locator("td")).to_have_text(["2026-01-02", "1.50", "3750.00"])
+
+
+def ring(name, state, *workers, why=""):
+    """A ring of a job's document, whose `workers` have 32 layers each."""
+    reported = "ready" if state == "ready" else "offline"
+    listed = [{"device": at, "start": 32 * i, "end": 32 * i + 32, "state": reported} for i, at in enumerate(workers)]
+    return {"id": name, "state": state, "why": why, "workers": listed, "follows_load": False}
+
+
+def test_chat_and_mesh_show_every_ring_and_standby_and_an_unmet_goal_is_not_green(visit):
+    peer, tab = visit()
+    one, two, three = (f"{site}/gpu0" for site in peer.sites)
+    rings = [ring("1", "ready", "virginia/gpu1", "london/gpu1"), ring("2", "ready", one, two, three)]
+    rings.append(ring("3", "missing", "oslo/gpu0", why="it waits for memory"))
+    standby = {"ring": "1", "state": "ready", "why": "", "worker": ring("", "ready", "london/gpu2")["workers"][0]}
+    unmet = {"cause": "goal", "found": "misses its goal: survive=site is unmet"}
+    observed = {"condition": "degraded", "rings": rings, "standbys": [standby], "shortfalls": [unmet]}
+    peer.publish("jobs", [peer.jobs[0] | observed])
+    expect(tab.view.locator(".notice")).to_contain_text("It misses its goal")
+    expect(tab.view.locator(".welcome")).to_contain_text("virginia, london and frankfurt")
+    say(tab, "Hi")
+    expect(tab.view.locator("#ring .ring").filter(has_text="gave this answer")).to_contain_text("Ring 2")
+    for view, place in (("Chat", "#ring"), ("Mesh", "#mesh"), ("Models", "#jobs")):
+        tab.show(view)
+        expect(tab.view.locator(f"{place} .ring .state")).to_have_text(["ready", "ready", "missing"])
+        expect(tab.view.locator(f"{place} .standby")).to_contain_text("Standby on london/gpu2")
+        assert "it waits for memory" in tab.text(place) and tab.cut_off() == []
+        expect(tab.view.locator(".hop")).to_have_count(4 if view == "Mesh" else 0)  # the rings share one of five
+    expect(tab.view.locator(".job header .state:not(.good)")).to_have_text("degraded")
+
+
+def test_a_page_whose_peer_is_gone_promises_nothing_and_says_how_old_it_is(browser):
+    with ScriptedPeer() as peer:
+        peer.publish("jobs", [peer.jobs[0] | {"state": "recovering"}])
+        tab = Tab(browser, peer.address)
+        expect(tab.view.locator(".notice")).to_contain_text("Messages wait")
+        tab.is_peer_gone = True
+    with contextlib.closing(tab):
+        expect(tab.view.locator(".notice")).to_have_text(re.compile("no message can be sent"))
+        tab.view.get_by_label("Message").fill("Hi")
+        tab.view.keyboard.press("Enter")
+        expect(tab.view.get_by_role("button", name="Send")).to_be_disabled()
+        expect(tab.view.get_by_label("Message")).to_have_value("Hi")
+        tab.show("Mesh")
+        expect(tab.view.locator(".stale")).to_contain_text(re.compile(r"is from [1-9][\d.]* s ago"))
+        expect(tab.view.locator(".sites .state")).to_have_text(["unknown"] * 3)
+        assert "online" not in tab.text("#mesh")

@@ -67,6 +67,8 @@ class Tab:
         self.address = address
         self.complaints = []
         self.foreign = []
+        #: Set by a test that ends the page's peer. Connections that fail are then no complaint.
+        self.is_peer_gone = False
         #: The ids of the jobs whose details the peer did not find.
         self._not_found = set()
         self.view.on("console", self._told)
@@ -76,7 +78,7 @@ class Tab:
 
     def _told(self, message):
         # Chromium also warns of what took long, as everything may on a busy machine.
-        if message.type != "error":
+        if message.type != "error" or (self.is_peer_gone and "net::ERR_" in message.text):
             return
         # It logs every refused request. A job can end between being listed and being fetched, which the page expects.
         url = message.location["url"]

@@ -6,6 +6,7 @@ import { Thumbnail, imageOf } from "/page/images.js";
 import { Advice, Progress } from "/page/jobs.js";
 import { Markdown } from "/page/markdown.js";
 import { Ring } from "/page/ring.js";
+import { Shortfalls, ringsOf, serves, sitesOf } from "/page/rings.js";
 import { Confirm, Copy, Ticked, called, condition, ended, perSecond, seconds, shortened } from "/page/words.js";
 
 /** How often an answer is drawn and stored while it is generated. Drawing each token of a fast model would stall the tab. */
@@ -36,8 +37,8 @@ function better(former, answer) {
   return former.finish || length(former) > length(answer) ? former : answer;
 }
 
-/** `wanted` is the id of a job that another view has chosen, and `want` clears it. */
-export function Chat({ hidden, jobs, details, loads, sites, wanted, want }) {
+/** `wanted` is the id of a job that another view has chosen, and `want` clears it. A peer that is `gone` takes no message. */
+export function Chat({ hidden, gone, jobs, details, loads, sites, wanted, want }) {
   const store = useConversations();
   const { current } = store;
   const [text, setText] = useDraft("text", "");
@@ -66,6 +67,7 @@ export function Chat({ hidden, jobs, details, loads, sites, wanted, want }) {
   // A model that was started again has another job, so a conversation remembers the name.
   const named = served.filter((each) => called(each) === current.model);
   const job = served.find((each) => each.job === wanted) ?? [...named, ...served.filter((each) => each.state === "ready"), ...served][0];
+  const rings = ringsOf(job, details[job?.job]?.plan);
   const busy = running?.id === current.id;
   const readsImages = details[job?.job]?.plan?.model?.vision_elements > 0;
   const attach = async (files) => {
@@ -112,7 +114,7 @@ export function Chat({ hidden, jobs, details, loads, sites, wanted, want }) {
   };
   const send = (event) => {
     event.preventDefault();
-    if (!text.trim() || !job || running) return;
+    if (!text.trim() || !job || running || gone) return;
     setText("");
     setImages([]);
     setImageError("");
@@ -137,7 +139,7 @@ export function Chat({ hidden, jobs, details, loads, sites, wanted, want }) {
     <div class="toolbar">
       <label class="picker"><span aria-hidden="true">${job ? called(job) : "No model"}</span>
         <select aria-label="Model" value=${job?.job} disabled=${!job} onChange=${(event) => want(event.target.value)}>
-          ${served.map((each) => html`<option key=${each.job} value=${each.job}>${called(each)}${each.state === "ready" ? "" : ` (${condition(each)})`}</option>`)}
+          ${served.map((each) => html`<option key=${each.job} value=${each.job}>${called(each)}${condition(each) === "ready" ? "" : ` (${condition(each)})`}</option>`)}
         </select>
       </label>
       <div class="actions">
@@ -156,12 +158,14 @@ export function Chat({ hidden, jobs, details, loads, sites, wanted, want }) {
         const last = i === current.exchanges.length - 1;
         const [key, grows] = [`${current.id} ${each.id}`, busy && running.exchange === each.id];
         const shown = grows ? running.answer : failed.exchange === key && failed.error ? { ...each.answer, error: failed.error } : each.answer;
-        return html`<${Exchange} key=${key} ...${each} answer=${shown} busy=${grows} again=${last && job && !running && again} />`;
+        return html`<${Exchange} key=${key} ...${each} answer=${shown} busy=${grows} again=${last && job && !running && !gone && again} />`;
       })}
-      ${current.exchanges.length === 0 && html`<${Welcome} job=${job} plan=${details[job?.job]?.plan} />`}
-      ${job && job.state !== "ready" && html`<div class="notice"><p><b>${called(job)}</b> ${condition(job) === "waiting" && job.advice ? html`cannot answer: <${Advice} ...${job.advice} />` : `is ${condition(job)}. Messages wait until it is ready.`}</p>
+      ${current.exchanges.length === 0 && html`<${Welcome} ...${{ job, rings }} />`}
+      ${gone && html`<p class="notice">This page's peer is gone, so no message can be sent. Yours stays here until it is back.</p>`}
+      ${!gone && job?.condition === "degraded" && html`<div class="notice"><p><b>${called(job)}</b> answers, but is degraded.</p><${Shortfalls} job=${job} /></div>`}
+      ${!gone && job && job.state !== "ready" && html`<div class="notice"><p><b>${called(job)}</b> ${condition(job) === "waiting" && job.advice ? html`cannot answer: <${Advice} ...${job.advice} />` : `is ${condition(job)}. Messages wait until it is ready.`}</p>
         <${Progress} ...${{ job, sites, load: loads[job.job], plan: details[job.job]?.plan }} /></div>`}
-      ${!job && current.exchanges.length > 0 && html`<p class="notice">No model is served. <a href="#models">Start one</a> to go on.</p>`}
+      ${!gone && !job && current.exchanges.length > 0 && html`<p class="notice">No model is served. <a href="#models">Start one</a> to go on.</p>`}
     </div>
     <form class="composer" onSubmit=${send}>
       ${store.unsaved && html`<p class="error" role="alert">The browser's storage is full, so a chat would not survive a reload. Delete older ones.</p>`}
@@ -176,11 +180,11 @@ export function Chat({ hidden, jobs, details, loads, sites, wanted, want }) {
           onKeyDown=${(event) => (event.key === "Enter" && !event.shiftKey && !event.isComposing ? send(event) : event.key === "Escape" && running?.controller.abort())}></textarea>
         ${running
           ? html`<button key="stop" type="button" onClick=${() => (running.controller.abort(), input.current.focus())}>Stop</button>`
-          : html`<button key="send" type="submit" class="main" disabled=${!job || !text.trim()}>Send</button>`}
+          : html`<button key="send" type="submit" class="main" disabled=${!job || gone || !text.trim()}>Send</button>`}
       </div>
       <small>The sites that hold the model's layers can read what you write.</small>
     </form>
-    ${!hidden && html`<${Ring} plan=${details[job?.job]?.plan} passes=${traced.id === current.id && traced.job === job?.job ? traced.passes : []} sites=${sites} running=${running?.controller} />`}
+    ${!hidden && html`<${Ring} rings=${rings} passes=${traced.id === current.id && traced.job === job?.job ? traced.passes : []} sites=${sites} running=${running?.controller} />`}
   </section>`;
 }
 
@@ -199,13 +203,13 @@ function Conversations({ store, running, show }) {
   </aside>`;
 }
 
-function Welcome({ job, plan }) {
+function Welcome({ job, rings }) {
   if (!job) {
     return html`<div class="welcome"><h2>No model is served yet</h2>
       <p class="quiet">Isthmus spreads a model over the devices of your sites. Start one, and chat with it here.</p>
       <a class="button main" href="#models">Choose a model</a></div>`;
   }
-  const sites = [...new Set(plan?.stages.flatMap((stage) => stage.shards.map((shard) => shard.site)))];
+  const sites = [...new Set(rings.filter(serves).flatMap(sitesOf))];
   return html`<div class="welcome"><h2>Ask ${called(job)}</h2>
     ${sites.length > 0 && html`<p class="quiet">It runs at ${new Intl.ListFormat("en-GB").format(sites)}.</p>`}</div>`;
 }
@@ -217,6 +221,7 @@ function Exchange({ question, images = [], answer, busy, again }) {
       <${Markdown} text=${answer.content} />
       ${answer.error && html`<p class="error" role="alert"><${Ticked} text=${answer.error} /></p>`}
       ${answer.finish === "length" && html`<p class="quiet">The answer has reached its length limit. If the chat has filled the model's context, begin a new chat.</p>`}
+      ${answer.pauses?.map((pause) => html`<p class="quiet pause">It paused for ${seconds(pause.seconds)} and went on where it had stopped. Cause: ${pause.cause}.</p>`)}
       <footer>
         ${busy ? html`<i class="pulse"></i>` : answer.content && html`<${Copy} text=${answer.content} label="answer" />`}
         ${again && html`<button type="button" class="small" onClick=${again}>Retry</button>`}

@@ -41,7 +41,7 @@ export async function* generate(job, conversation, signal) {
     answer.reasoning += delta.reasoning_content ?? "";
     answer.content += delta.content ?? "";
     // Rounded as in the other views' documents, so that the last digit shown is the same.
-    if (finish) Object.assign(answer, { finish, rate: Number(timings?.decode_tokens_per_s?.toFixed(4) ?? 0) });
+    if (finish) Object.assign(answer, { finish, pauses: timings?.pauses, rate: Number(timings?.decode_tokens_per_s?.toFixed(4) ?? 0) });
     if (text) {
       answer.first_s ??= now() - began;
       answer.gap_s = Math.max(answer.gap_s ?? 0, now() - (last ?? now()));

@@ -1,21 +1,24 @@
 // Jobs: which layers lie where, why there, and what is wrong or missing where one does not serve.
 import { html, useEffect, useRef, useState } from "/page/vendor/htm-preact.js";
 import { request } from "/page/live.js";
-import { Confirm, State, Table, Ticked, bytes, called, colour, condition, duration, ended, part, perSecond, seconds, some } from "/page/words.js";
+import { Rings, Shortfalls, ringsOf } from "/page/rings.js";
+import { Confirm, State, Table, Ticked, ago, bytes, called, colour, condition, duration, ended, part, perSecond, seconds, some } from "/page/words.js";
 
-/** How often a job of another peer is fetched, when it is ready and while it is not. The stream has this peer's own. */
+/** How often a job is fetched, and how often one of another peer is while it is not ready. The stream has the progress of this peer's own. */
 const [READY_MS, LOADING_MS] = [5_000, 900];
+/** Figures that are older than this, in seconds, say so. */
+const STALE_S = 12;
 
-/** Fetches every live job in full, and again in each epoch and state. `receive(job, document)` gets the answers. */
+/** Fetches every live job in full, and again at once when its state or a ring changes. `receive(job, document)` gets the answers. */
 export function useDetails(jobs, here, receive) {
   const fetched = useRef(new Map());
   const wanted = jobs.filter((job) => !ended(job) && (job.epoch > 0 || job.owner !== here));
-  const look = async ({ job, epoch, owner, state }) => {
-    const [now, last] = [Date.now(), fetched.current.get(job)];
-    const due = now - last?.at > (state === "ready" || last?.failed ? READY_MS : LOADING_MS);
-    const again = (owner !== here || last?.failed) && !document.hidden && !last?.pending && due;
-    if (last?.epoch === epoch && last.state === state && !again) return;
-    const attempt = { epoch, state, at: now, pending: true };
+  const look = async ({ job, epoch, owner, state, rings }) => {
+    const [now, last, version] = [Date.now(), fetched.current.get(job), JSON.stringify([epoch, state, rings])];
+    const due = now - last?.at > (state === "ready" || owner === here || last?.failed ? READY_MS : LOADING_MS);
+    const again = !document.hidden && !last?.pending && due;
+    if (last?.version === version && !again) return;
+    const attempt = { version, at: now, pending: true };
     fetched.current.set(job, attempt);
     try {
       const found = await (await request(`/page/jobs/${encodeURIComponent(job)}`)).json();
@@ -32,15 +35,15 @@ export function useDetails(jobs, here, receive) {
 /** Failed jobs whose reasons stand open; the others are folded away. */
 const FAILED = 2;
 
-/** With `controls` each job has buttons, and `choose(id)` is called for the one to chat with. */
-export function Jobs({ jobs, details, sites, counts, loads, requests, controls, choose }) {
+/** `moment` is the time that is shown. With `controls` each job has buttons, and `choose(id)` is called for the one to chat with. */
+export function Jobs({ jobs, details, sites, counts, loads, requests, moment, controls, choose }) {
   const live = jobs.filter((job) => !ended(job));
   const failed = jobs.filter((job) => job.state === "failed").slice(-FAILED).reverse();
   const former = jobs.filter((job) => ended(job) && !failed.includes(job)).reverse();
   return html`<section id="jobs" aria-labelledby="jobs-title">
     <h2 id="jobs-title" tabindex="-1">Served</h2>
     ${live.length === 0 && html`<p class="quiet">No model is served.${controls && " Start one below."}</p>`}
-    ${live.map((job) => html`<${Job} key=${job.job} ...${{ job, detail: details[job.job], sites, count: counts[job.job], load: loads[job.job], requests: requests[job.job] ?? [], controls, choose }} />`)}
+    ${live.map((job) => html`<${Job} key=${job.job} ...${{ job, detail: details[job.job], sites, count: counts[job.job], load: loads[job.job], requests: requests[job.job] ?? [], moment, controls, choose }} />`)}
     ${failed.map((job) => html`<article key=${job.job} class="job">
       <header><h3>${called(job)}</h3><${State} of=${job.state} /><small>at ${job.owner}</small></header>
       <p><${Advice} ...${job.advice ?? { reason: job.error }} /></p>
@@ -51,11 +54,13 @@ export function Jobs({ jobs, details, sites, counts, loads, requests, controls, 
   </section>`;
 }
 
-function Job({ job, detail, sites, count, load, requests, controls, choose }) {
+function Job({ job, detail, sites, count, load, requests, moment, controls, choose }) {
   /** How the request to stop it went: {pending} or {error}. */
   const [stopping, setStopping] = useState({});
   const plan = detail?.plan;
   const advice = job.advice ?? detail?.advice;
+  const rings = ringsOf(job, plan);
+  const age = moment - Math.min(job.as_of ?? moment, detail?.fetched ?? moment);
   const stop = async () => {
     setStopping({ pending: true });
     try {
@@ -75,13 +80,15 @@ function Job({ job, detail, sites, count, load, requests, controls, choose }) {
       </span>`}
     </header>
     ${stopping.error && html`<p class="error" role="alert"><${Ticked} text=${stopping.error} /></p>`}
+    <${Shortfalls} job=${job} />
+    ${(job.as_of || age > STALE_S) && html`<p class="quiet age">These figures are from ${ago(Math.max(0, age))}.</p>`}
     ${advice?.state === job.state && html`<p><${Advice} ...${advice} /></p>`}
-    ${job.state === "ready" && job.survival && html`<p class="survival">${job.survival[0].toUpperCase()}${job.survival.slice(1)}.</p>`}
+    ${job.state === "ready" && job.survival && !job.shortfalls?.some(({ cause }) => cause === "goal") && html`<p class="survival">${job.survival[0].toUpperCase()}${job.survival.slice(1)}.</p>`}
     ${(job.state !== "ready" || load?.steps.length > 0) && html`<${Progress} ...${{ job, load, plan, sites }} />`}
     ${count?.context && job.state === "ready" && html`<${Speed} ...${count} />`}
     ${count && job.state === "ready" && !job.workload && html`<p class="figures">${activity(count)}${acceptance(requests)}</p>`}
     ${plan && condition(job) === "waiting" && html`<p class="quiet">Where it ran last:</p>`}
-    ${plan ? html`<${Plan} ...${{ plan, sites }} excluded=${detail.left_out ?? []} />` : html`<p class="quiet">${Object.keys(job.held).join(", ")}</p>`}
+    ${plan ? html`<${Plan} ...${{ plan, sites, rings }} excluded=${detail.left_out ?? []} />` : rings.length > 0 ? html`<${Rings} ...${{ rings, sites }} />` : html`<p class="quiet">${Object.keys(job.held).join(", ")}</p>`}
     ${detail?.recoveries?.length > 0 && html`<${Recoveries} of=${detail.recoveries} />`}
     <small>${job.workload || "job"} ${job.job} at ${job.owner}${job.user && `, started by ${job.user}`}</small>
   </article>`;
@@ -139,23 +146,10 @@ function Recoveries({ of }) {
   </ul></details>`;
 }
 
-/** Which layers lie where, in the order of the ring. */
-export function Layers({ stages, sites, replica }) {
-  const last = stages.at(-1).end;
-  return html`<div class="layers ${replica ? "replica" : ""}" role="img" aria-label=${`${last} layers over ${stages.map((each) => each.shards.map((shard) => shard.site).join(" + ")).join(", ")}`}>
-    ${stages.map((each) => html`<div key=${each.start} class="stage" style=${{ flexGrow: each.end - each.start }}>
-    ${each.shards.map((shard) => html`<div key=${shard.device} class="shard ${colour(sites, shard.site)}"
-      title=${`${shard.site}/${shard.device}: layers ${each.start} to ${each.end - 1}, ${bytes(shard.memory_bytes)}`}>
-      <b>${shard.site}</b> ${shard.device}
-    </div>`)}
-    <small>${each.start > 0 ? "" : "layers "}${each.start}–${each.end - 1}</small>
-  </div>`)}</div>`;
-}
-
-export function Plan({ plan, sites, excluded }) {
-  const { stages, predicted } = plan;
-  return html`<${Layers} ...${{ stages, sites }} />
-    ${plan.replicas.map((ring, i) => html`<${Layers} key=${i} stages=${ring.stages} sites=${sites} replica />`)}
+/** With `rings`, those are shown in place of the plan's. */
+export function Plan({ plan, sites, excluded, rings = ringsOf(null, plan) }) {
+  const { predicted } = plan;
+  return html`<${Rings} ...${{ rings, sites }} />
     <details><summary>Why there</summary>
       <ul>${plan.why.map((reason) => html`<li key=${reason}>${reason}</li>`)}</ul>
       ${!predicted.planned_tokens_per_s && html`<p class="quiet">Expected when it was planned: ${perSecond(predicted.tokens_per_s)} tokens/s, first token after ${seconds(predicted.first_token_ms / 1000)}.</p>`}

@@ -1,7 +1,7 @@
 // What losing a site or two would do to the jobs, as the planner would then plan them. Nothing is touched.
 import { html, useRef, useState } from "/page/vendor/htm-preact.js";
-import { Layers } from "/page/jobs.js";
 import { request } from "/page/live.js";
+import { Layers } from "/page/rings.js";
 import { Table, called, none, perSecond } from "/page/words.js";
 
 const rates = ([before, after]) => (perSecond(before) === perSecond(after) ? perSecond(before) : `${perSecond(before)} → ${perSecond(after)}`);

@@ -2,6 +2,7 @@
 import { html, useEffect, useLayoutEffect, useMemo, useRef, useState } from "/page/vendor/htm-preact.js";
 import { distances, fit, place, rttOf } from "/page/graph.js";
 import { HIGH, labels } from "/page/labels.js";
+import { Rings, ringsOf, serves, sitesOf } from "/page/rings.js";
 import { Pause, useRights } from "/page/site.js";
 import { State, Table, Ticked, ago, amount, bytes, called, colour, condition, dated, ended, large, ms, narrowed, none, part, some } from "/page/words.js";
 
@@ -13,20 +14,23 @@ const NAMED = 12;
 /** A name on the picture. The table has all of it. */
 const short = (site) => narrowed(site, 130, HIGH);
 
-const lends = ({ state }) => state === "online" || state === "silent";
+const lends = ({ state }) => ["online", "silent", "unknown"].includes(state);
 
 export function Mesh({ here, problems, sites, links, jobs, live, details, counts, received, moment, shownJob, showJob, chosen, choose, replaying }) {
   const controls = useRights().may_pause && !replaying;
   const devices = sites.filter(lends).flatMap((site) => site.devices);
+  const rings = ringsOf(live.find((job) => job.job === shownJob), details[shownJob]?.plan);
+  const online = sites.some(({ state }) => state === "unknown") ? `${some(sites.length, "site")} last seen` : `${sites.filter(({ state }) => state === "online").length} of ${some(sites.length, "site")} online`;
   const sum = (name) => devices.reduce((all, device) => all + device[name], 0);
   return html`<section id="mesh" aria-labelledby="mesh-title">
     <header><h2 id="mesh-title">Sites</h2>
-      <span class="quiet">${sites.filter(({ state }) => state === "online").length} of ${some(sites.length, "site")} online, ${some(devices.length, "device")} lent${devices.length > 0 && `, ${part(sum("free_bytes"), sum("memory_bytes"))} free`}</span></header>
-    ${problems.length > 0 && html`<ul aria-label="Problems">${problems.map(({ where, cause, found, advice }) => html`<li key=${`${where} ${cause}`}>
+      <span class="quiet">${online}, ${some(devices.length, "device")} lent${devices.length > 0 && `, ${part(sum("free_bytes"), sum("memory_bytes"))} free`}</span></header>
+    ${problems.length > 0 && html`<ul aria-label="Problems">${problems.map(({ where, cause, found, advice }) => html`<li key=${`${where} ${found}`}>
       <span class="error"><b>${where}</b> ${found}</span>: <${Ticked} text=${advice} /></li>`)}</ul>`}
-    <${Graph} ...${{ sites, links, ring: details[shownJob]?.plan?.ring ?? [], chosen, choose }} />
-    ${live.length > 1 && html`<div class="row rings" role="group" aria-label="The ring on the picture"><span class="quiet">Arrows of</span>
+    <${Graph} ...${{ sites, links, rings: rings.filter(serves), chosen, choose }} />
+    ${live.length > 1 && html`<div class="row rings" role="group" aria-label="The job on the picture"><span class="quiet">Arrows of</span>
       ${live.map((job) => html`<button key=${job.job} type="button" class="small" aria-pressed=${job.job === shownJob} onClick=${() => showJob(job.job)}>${called(job)}</button>`)}</div>`}
+    <${Rings} rings=${rings} />
     <${Sites} ...${{ here, sites, jobs, counts, chosen, choose, controls }} />
     <${Paths} ...${{ links, chosen }} />
     ${sites.length > 1 && html`<${Links} ...${{ links, received, moment, chosen }} />`}
@@ -43,13 +47,13 @@ function useMap(sites, width) {
   const located = new Map(sites.filter(({ location }) => location).map(({ site, location }) => [site, location]));
   const wanted = located.size > 0 && (preferred ?? sites.every(({ location }) => location !== null));
   useEffect(() => {
-    if (wanted) import("/page/map.js").then(setModule);
+    if (wanted) import("/page/map.js").then(setModule, () => setPreferred(false)); // the peer may be gone
   }, [wanted]);
   const map = useMemo(() => (wanted ? module?.project(located, width, HIGHEST, MARGIN) : null), [wanted, module, width, JSON.stringify([...located])]);
   return { map, toggle: located.size > 0 ? () => setPreferred(!wanted) : null };
 }
 
-function Graph({ sites, links, ring, chosen, choose }) {
+function Graph({ sites, links, rings, chosen, choose }) {
   const former = useRef(new Map());
   const frame = useRef(null);
   const [width, setWidth] = useState(480);
@@ -73,11 +77,13 @@ function Graph({ sites, links, ring, chosen, choose }) {
   const { map, toggle } = useMap(sites, width);
   const { at, height } = map ?? fitted;
   const missing = names.filter((name) => !at.has(name));
-  const hops = ring.length > 1 ? ring.map((site, i) => [site, ring[(i + 1) % ring.length]]) : [];
+  const ways = rings.map(({ stages }) => stages.map((stage) => stage.shards[0].site)).filter((way) => way.length > 1);
+  // Two rings may share a hop.
+  const hops = [...new Set(ways.flatMap((way) => way.map((site, i) => `${site} ${way[(i + 1) % way.length]}`)))].map((hop) => hop.split(" "));
   const inRing = (a, b) => hops.some(([from, to]) => (from === a && to === b) || (from === b && to === a));
   const pairs = [...rtts].map(([pair, rtt]) => [...pair.split(" "), rtt]);
   const drawn = ([a, b]) => at.has(a) && at.has(b) && (names.length <= LABELLED || a === chosen || b === chosen || inRing(a, b));
-  const named = ({ site, state }) => names.length <= NAMED || site === chosen || ring.includes(site) || state === "offline";
+  const named = ({ site, state }) => names.length <= NAMED || site === chosen || rings.flatMap(sitesOf).includes(site) || state === "offline";
   const radius = map ? 5 : 9;
   const written = labels(at, { radius, width, sparse: Boolean(map), text: short },
     sites.filter((site) => at.has(site.site) && named(site)).map(({ site }) => site).sort((a, b) => (b === chosen) - (a === chosen)),
@@ -123,7 +129,7 @@ function Sites({ here, sites, jobs, counts, chosen, choose, controls }) {
       html`<${State} of=${site.state} />${since(site) && ` since ${dated(since(site))}`}${site.cause && html` <small>${site.cause}</small>`}${site.power?.awake_for && html`<br /><small>awake because ${site.power.awake_for}</small>`}`,
       html`${site.region || none}${site.price_per_hour > 0 && html`<br /><small>${amount(site.price_per_hour)} an hour</small>`}`,
       lines(site, (device) => html`${device.processor} <small>${device.name}</small><br />${speed(device)}`),
-      lines(site, (device) => html`<span class="load">${load(`${site.site}/${device.name}`, jobs, counts)}</span>`),
+      lines(site, (device) => html`<span class="load">${load(`${site.site}/${device.name}`, jobs, counts)}</span>${idle(site, device)}`),
       lines(site, (device) => (lends(site) ? html`<${Memory} ...${device} />` : `${bytes(device.memory_bytes)}, not lent`)),
       controls && site.site === here.site && site.devices.length > 0 && html`<${Pause} site=${site} />`,
     ],
@@ -147,6 +153,13 @@ function load(device, jobs, counts) {
   const there = jobs.filter((job) => !ended(job) && condition(job) !== "waiting" && job.held[device] > 0);
   const running = there.reduce((sum, { job }) => sum + (counts[job]?.running ?? 0), 0);
   return there.length ? `${some(there.length, "job")}, ${running ? some(running, "request") : "idle"}` : "no job";
+}
+
+/** The workers of a device that no ring uses. */
+function idle({ idle_workers: all = [] }, { name }) {
+  const there = all.filter(({ device }) => device.split("#")[0] === name);
+  const size = there.reduce((sum, each) => sum + each.memory_bytes, 0);
+  return there.length > 0 && html`<br /><small>${some(there.length, "idle worker")}, ${bytes(size)} that count as free</small>`;
 }
 
 function Links({ links, received, moment, chosen }) {

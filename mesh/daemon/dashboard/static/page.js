@@ -9,9 +9,10 @@ import { Mesh } from "/page/mesh.js";
 import { Library, useListing } from "/page/models.js";
 import { counted, loading, sampled } from "/page/rates.js";
 import { Recording, Replay } from "/page/replay.js";
+import { unknown } from "/page/rings.js";
 import { Serving } from "/page/serving.js";
 import { Usage } from "/page/usage.js";
-import { State, clock, ended, some } from "/page/words.js";
+import { State, ago, clock, ended, some } from "/page/words.js";
 
 const EMPTY = { here: null, members: {}, states: null, problems: [], sites: {}, locations: {}, links: [], jobs: [], events: [], requests: {}, details: {}, counts: {}, loads: {}, history: [], received: 0 };
 const VIEWS = { chat: "Chat", models: "Models", mesh: "Mesh", activity: "Activity", connect: "Connect" };
@@ -43,7 +44,7 @@ const marked = (counts = {}) => Object.fromEntries(Object.entries(counts).map(([
 
 /** The same with a job in full. What a job of another peer loads and generates is known from there alone. */
 function detail(all, at, job, { at: counting, serving, requests, ...rest }) {
-  const now = { ...all, details: { ...all.details, [job]: rest } };
+  const now = { ...all, details: { ...all.details, [job]: { ...rest, fetched: at } } };
   if (all.jobs.find((each) => each.job === job)?.owner === all.here.site) return now;
   const counts = counted(all.counts, { at: counting, jobs: { [job]: serving } });
   return { ...now, counts, requests: { ...all.requests, [job]: requests }, loads: { ...all.loads, [job]: loading(all.loads[job], at, rest) } };
@@ -67,12 +68,23 @@ const formerStates = (members) => Object.entries(members).map(([site, state]) =>
 const sitesOf = (all) => (all.states ? Object.entries(all.states) : formerStates(all.members))
   .map(([site, state]) => ({ site, ...state, region: "", devices: [], location: all.locations[site], ...(state.state !== "offline" && all.sites[site]) }));
 
+/** What is left of all that was known once the peer does not answer: the figures, but no state. */
+const unanswered = (all) => ({
+  ...all,
+  states: Object.fromEntries(sitesOf(all).map(({ site }) => [site, { state: "unknown" }])),
+  jobs: all.jobs.map((job) => (ended(job) ? job : unknown(job))),
+});
+
 function Page() {
-  const [now, setNow] = useState(EMPTY);
+  const [last, setNow] = useState(EMPTY);
   const own = useRef(new Recording(EMPTY, take));
   /** A moment of a recording, where one is shown: {recording, moment}. */
   const [played, setPlayed] = useState(null);
   const [connected, setConnected] = useState({ state: "yes" });
+  /** When the peer last said anything, in seconds since 1970. */
+  const heard = useRef(0);
+  const silent = connected.state === "no";
+  const now = silent ? unanswered(last) : last;
   const [site, setSite] = useState("");
   const [job, setJob] = useState("");
   const view = useView();
@@ -83,15 +95,19 @@ function Page() {
   };
   useEffect(() => {
     follow(
-      (topic, document) => (topic ? receive(topic, document) : setNow((before) => ({ ...before }))),
-      (state, why) => setConnected((before) => (before.state === state ? before : { state, why, since: Date.now() / 1000 })),
+      (topic, document) => {
+        heard.current = Date.now() / 1000;
+        if (topic) receive(topic, document);
+        else setNow((before) => ({ ...before }));
+      },
+      (state, why) => setConnected({ state, why }),
     );
   }, []);
-  useDetails(now.jobs, now.here?.site, (id, document) => receive("detail", [id, document]));
+  useDetails(silent ? [] : now.jobs, now.here?.site, (id, document) => receive("detail", [id, document]));
   const replayed = useMemo(() => played?.recording.known(played.moment), [played]);
   // The chat and the lines to copy are always about the mesh as it is.
   const replaying = replayed?.here && view !== "chat" && view !== "connect";
-  const all = replaying ? replayed : now;
+  const all = { ...(replaying ? replayed : now), moment: replaying ? played.moment : Date.now() / 1000 };
   if (connected.state === "key") return html`<${Key} why=${connected.why} />`;
   const sites = sitesOf(all);
   if (!now.here || !sitesOf(now).length) return html`<main class="alone"><p class="quiet">${connected.state === "no" ? "The peer does not answer." : "Connecting to the peer."}</p></main>`;
@@ -105,15 +121,16 @@ function Page() {
       <nav aria-label="Views">${Object.entries(VIEWS).map(([id, name]) => html`<a key=${id} href="#${id}" aria-current=${id === view ? "page" : null}>${name}</a>`)}</nav>
       <p><span title=${all.here.cluster}>${cluster ? `${cluster}, ` : ""}seen from <b>${all.here.site}</b></span>${" "}
         ${all.problems.length > 0 && html`<a class="state bad" href="#mesh">${some(all.problems.length, "problem")}</a>${" "}`}
-        <span role="status">${replaying ? html`<span class="state busy">as of ${clock(played.moment)}</span>` : connected.state === "yes" ? html`<${State} of=${all.states?.[all.here.site]?.state ?? all.here.state} />` : html`<span class="state bad">no answer since ${clock(connected.since)}</span>`}</span></p>
+        <span role="status">${replaying ? html`<span class="state busy">as of ${clock(played.moment)}</span>` : connected.state === "yes" ? html`<${State} of=${all.states?.[all.here.site]?.state ?? all.here.state} />` : html`<span class="state bad">no answer since ${clock(heard.current)}</span>`}</span></p>
     </header>
+    ${silent && !replaying && html`<p class="stale">The peer of ${now.here.site} does not answer. What you see is from ${ago(all.moment - heard.current)}.</p>`}
     <main class=${`view-${view}`}>
-      <${Chat} ...${now} sites=${sitesOf(now)} hidden=${view !== "chat"} wanted=${job} want=${setJob} />
+      <${Chat} ...${now} gone=${silent || now.here.state === "leaving"} sites=${sitesOf(now)} hidden=${view !== "chat"} wanted=${job} want=${setJob} />
       ${(replaying || view === "activity") && html`<${Replay} ...${{ own: own.current, played, read: (documents) => new Recording(EMPTY, take, documents) }}
         play=${(recording, moment) => setPlayed(recording ? { recording, moment } : null)} />`}
       ${view === "models" && (replaying ? html`<${Jobs} ...${{ ...all, sites }} />` : html`<${Models} ...${{ all, sites }} choose=${setJob} />`)}
-      ${view === "mesh" && html`<${Mesh} ...${{ ...all, sites, live, shownJob, showJob: setJob, moment: played?.moment ?? Date.now() / 1000, chosen, choose: setSite, replaying }} />
-        ${!replaying && live.length > 0 && sites.length > 1 && html`<${Losses} ...${{ sites, jobs: all.jobs }} />`}`}
+      ${view === "mesh" && html`<${Mesh} ...${{ ...all, sites, live, shownJob, showJob: setJob, chosen, choose: setSite, replaying }} />
+        ${!replaying && !silent && live.length > 0 && sites.length > 1 && html`<${Losses} ...${{ sites, jobs: all.jobs }} />`}`}
       ${view === "activity" && html`<${Serving} ...${all} />${!replaying && html`<${Usage} />`}<${Events} events=${all.events} />`}
       ${view === "connect" && html`<${Connect} ...${all} />`}
     </main>`;

@@ -1,5 +1,6 @@
 // The way of a token: the ring of a job's stages, and what each stage and link took for each token of the last answer.
 import { html, useEffect, useRef, useState } from "/page/vendor/htm-preact.js";
+import { Rings, serves } from "/page/rings.js";
 import { colour, ms, narrowed, shortened } from "/page/words.js";
 
 /** The picture, in its own units. */
@@ -11,14 +12,18 @@ const MIN_TRIP_MS = 400;
 /** The height of the chart of passes, and the least number of columns that its width is divided into. */
 const [CHART, MIN_COLUMNS] = [48, 24];
 
-/** The stages in the order of the ring, with the times of `pass` in ms if there is one. It may have run on a replica. */
-function way(plan, pass) {
-  const name = (shard) => `${shard.site}/${shard.device}`;
-  const rings = plan ? [plan.stages, ...plan.replicas.map((each) => each.stages)] : [];
-  const devices = pass?.stages.map((each) => each.device) ?? rings[0]?.map((stage) => name(stage.shards[0])) ?? [];
-  // A pass names rank 0 of each stage, and a later plan may have the same shards in another order.
-  const holds = (stage, i) => stage.shards.some((shard) => name(shard) === devices[i]);
-  const planned = rings.find((ring) => ring.length === devices.length && ring.every(holds));
+const name = (shard) => `${shard.site}/${shard.device}`;
+
+/** The ring on which a pass has run, if the job still has it. A pass names rank 0 of each stage, and a later plan may have the same shards in another order. */
+function ringOf(rings, pass) {
+  const holds = (stage, i) => stage.shards.some((shard) => name(shard) === pass.stages[i].device);
+  return pass && rings.find(({ stages }) => stages.length === pass.stages.length && stages.every(holds));
+}
+
+/** The stages in the order of the ring, with the times of `pass` in ms. Without a pass, those of the first ring that serves. */
+function way(rings, pass) {
+  const planned = (pass ? ringOf(rings, pass) : rings.find(serves) ?? rings[0])?.stages;
+  const devices = pass?.stages.map((each) => each.device) ?? planned?.map((stage) => name(stage.shards[0])) ?? [];
   return devices.map((device, i) => {
     const [stage, times] = [planned?.[i], pass?.stages[i]];
     const link = pass?.links.find((each) => each.from === device);
@@ -36,12 +41,12 @@ const sitesAt = (stop) => [...new Set(stop.shards.map((shard) => shard.site))].j
 
 const total = (stops) => stops.reduce((sum, stop) => sum + (stop.stage_ms ?? 0) + (stop.link_ms ?? 0), 0);
 
-export function Ring({ plan, passes, sites, running }) {
+export function Ring({ rings, passes, sites, running }) {
   /** The number of the pass that the reader has chosen; otherwise the last one is shown. */
   const [chosen, setChosen] = useState(null);
   useEffect(() => setChosen(null), [running]);
   const pass = passes.find((each) => each.number === chosen) ?? passes.at(-1);
-  const stops = way(plan, pass);
+  const stops = way(rings, pass);
   return html`<aside id="ring" aria-labelledby="ring-title">
     <h2 id="ring-title">The way of a token</h2>
     ${stops.length === 0 ? html`<p class="quiet">Once a model is served, this shows the sites that each token passes.</p>` : html`
@@ -54,7 +59,8 @@ export function Ring({ plan, passes, sites, running }) {
         ${stop.shards.length > 1 && stop.shards.map((shard) => html`<div class="shards ${colour(sites, shard.site)}"><span><i class="dot"></i>shard at ${shard.site}/${shard.device}</span></div>`)}
         ${stops.length > 1 && html`<div class="leg"><span>${i + 1 < stops.length ? "on" : "back"} to ${stops[(i + 1) % stops.length].site}</span>${stop.link_ms != null && html`<data>${ms(stop.link_ms)} ms</data>`}</div>`}
       </li>`)}</ol>
-      ${passes.length > 1 && html`<${Passes} ...${{ plan, passes, pass, sites }} choose=${setChosen} />`}`}
+      ${passes.length > 1 && html`<${Passes} ...${{ rings, passes, pass, sites }} choose=${setChosen} />`}`}
+    <${Rings} rings=${rings} answered=${ringOf(rings, pass)} />
   </aside>`;
 }
 
@@ -95,8 +101,8 @@ function Circle({ stops, sites, pass }) {
 }
 
 /** A column for each pass, stacked by stage and link. The first has the whole prompt in it, and may be scaled down. */
-function Passes({ plan, passes, pass, sites, choose }) {
-  const ways = passes.map((each) => way(plan, each));
+function Passes({ rings, passes, pass, sites, choose }) {
+  const ways = passes.map((each) => way(rings, each));
   const longest = Math.max(...ways.filter((_, i) => passes[i].number > 1).map(total)) || 1;
   return html`<div class="passes">
     <svg viewBox="0 0 ${Math.max(MIN_COLUMNS, passes.length)} ${CHART}" preserveAspectRatio="none" aria-hidden="true">
@@ -111,7 +117,7 @@ function Passes({ plan, passes, pass, sites, choose }) {
       })}
     </svg>
     <input type="range" aria-label="Token" min=${passes[0].number} max=${passes.at(-1).number} value=${pass.number}
-      aria-valuetext=${`${pass.text}, ${ms(total(way(plan, pass)))} ms`} onInput=${(event) => choose(Number(event.target.value))} />
+      aria-valuetext=${`${pass.text}, ${ms(total(way(rings, pass)))} ms`} onInput=${(event) => choose(Number(event.target.value))} />
     <small>A column for each recent token. Colours are sites, grey is the way between them.</small>
   </div>`;
 }

@@ -49,7 +49,7 @@ function parts(of) {
     found.push([`${stage.device}: between the stage's devices`, stage.network_s, "first"]);
     for (const link of of.links) if (link.from === stage.device) found.push([`${link.from} → ${link.to}`, link.seconds, "first"]);
   }
-  for (const pause of of.pauses) found.push([`recovery, ${seconds(pause.after_s)} after the start`, pause.seconds, "gap"]);
+  for (const pause of of.pauses) found.push([`recovery, ${seconds(pause.after_s)} after the start${pause.cause ? `: ${pause.cause}` : ""}`, pause.seconds, "gap"]);
   return found.filter(([, value]) => value >= 0.0005);
 }
 

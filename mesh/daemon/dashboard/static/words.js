@@ -85,7 +85,7 @@ export const ended = (job) => ["finished", "failed", "cancelled"].includes(job.s
 
 /** A state with its colour, and a shape for those who do not see it. */
 export function State({ of }) {
-  const kind = { online: "good", ready: "good", serving: "good", failed: "bad", waiting: "bad", offline: "off", asleep: "off", cancelled: "off" }[of] || "busy";
+  const kind = { online: "good", ready: "good", serving: "good", failed: "bad", waiting: "bad", degraded: "warn", missing: "bad", unknown: "off", offline: "off", asleep: "off", cancelled: "off" }[of] || "busy";
   return html`<span class="state ${kind}">${of}</span>`;
 }
 
