@@ -122,7 +122,11 @@ def test_only_an_http_client_fails_with_its_peer_and_only_while_that_is_down(fai
 
 
 def test_a_missing_worker_does_not_make_up_for_a_surplus_one():
-    assert surplus({"a": 2, "b": 0, "c": 1, "d": 1}, ["a/cpu0", "a/cpu0", "b/cpu0", "d/cpu0"]) == {"a": 1, "c": 1}
+    assert surplus({"a": 2, "b": 0, "c": 1, "d": 1}, ["a/cpu0", "a/cpu0", "b/cpu0", "d/cpu0"], {}) == {"a": 1, "c": 1}
+
+
+def test_a_worker_that_its_site_reports_as_idle_is_not_surplus():
+    assert surplus({"a": 2, "b": 2, "c": 1}, ["a/cpu0"], {"a": 1, "b": 1, "d": 1}) == {"b": 1, "c": 1}
 
 
 ONE, TWO = (b'data: {"choices": [{"text": "%s"}]}\n\n' % text for text in (b"one", b" two"))

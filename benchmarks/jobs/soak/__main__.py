@@ -108,6 +108,7 @@ def _sites(start: Census, end: Census) -> None:
             site,
             "yes" if site in end.owners else "",
             str(workers),
+            str(end.idle_workers[site]),
             str(end.surplus_workers.get(site, 0)),
             format_bytes(start.daemon_bytes[site]),
             format_bytes(end.daemon_bytes[site]),
@@ -115,7 +116,7 @@ def _sites(start: Census, end: Census) -> None:
         ]
         for site, workers in end.workers.items()
     ]
-    table(["at the end", "owner", "workers", "surplus", "daemon at the start", "at the end", "its age"], rows)
+    table(["at the end", "owner", "workers", "idle", "surplus", "daemon at the start", "at the end", "its age"], rows)
 
 
 def _seconds(value: float | None) -> str:

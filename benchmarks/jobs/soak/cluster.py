@@ -38,6 +38,8 @@ class Census(Struct, frozen=True):
 
     owners: list[str]
     workers: dict[str, int]
+    #: Those that their site reports as idle, and those that are neither idle nor in the job's plan.
+    idle_workers: dict[str, int]
     surplus_workers: dict[str, int]
     #: The resident memory of each daemon, and how long it has run: a killed one began anew.
     daemon_bytes: dict[str, int]
@@ -104,18 +106,21 @@ class Cluster:
         return found
 
     def census(self) -> Census:
-        """Ask each peer whether it owns the job, and count the processes."""
-        status, owners = self.status(), []
+        """Ask each peer whether it owns the job and which of its workers are idle, and count the processes."""
+        status, owners, idle = self.status(), [], {}
         for site in REGIONS:
             with self.connect(site) as client:
-                owners += [site for job in client.status()["jobs"] if job["job"] == status.id]
+                told = client.status()
+            owners += [site for job in told["jobs"] if job["job"] == status.id]
+            idle[site] = sum(len(row["idle_workers"]) for row in told["sites"] if row["site"] == site)
         workers = {site: len(self.workers(site)) for site in REGIONS}
         devices = [*(status.plan.memory_bytes if status.plan else ()), *status.standing_by]
         daemons = {site: psutil.Process(self.fleet.pid(site)) for site in REGIONS}
         return Census(
             owners,
             workers,
-            surplus(workers, devices),
+            idle,
+            surplus(workers, devices, idle),
             {site: daemon.memory_info().rss for site, daemon in daemons.items()},
             {site: round(time.time() - daemon.create_time()) for site, daemon in daemons.items()},
         )

@@ -137,9 +137,9 @@ def figures(attempts: Sequence[Attempt], strikes: Sequence[Strike]) -> Figures:
     )
 
 
-def surplus(workers: Mapping[str, int], devices: Collection[str]) -> dict[str, int]:
-    """By site, the `workers` beyond one for each of the `devices` that the job uses, which are `site/device`."""
-    return dict(Counter(workers) - Counter(device.partition("/")[0] for device in set(devices)))
+def surplus(workers: Mapping[str, int], devices: Collection[str], idle: Mapping[str, int]) -> dict[str, int]:
+    """By site, the `workers` beyond the `idle` ones and one for each of the `devices` (`site/device`) of the job."""
+    return dict(Counter(workers) - Counter(idle) - Counter(device.partition("/")[0] for device in set(devices)))
 
 
 def _clients(attempts: Sequence[Attempt]) -> list[Client]:

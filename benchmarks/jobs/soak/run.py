@@ -19,7 +19,7 @@ from mesh.cli.tables import say
 from simulations.processes import DrillError
 
 CLIENTS: Final = (Client("python", "eu1"), Client("http", "eu2"), Client("python", "us1"), Client("http", "us2"))
-#: How long surplus owners and workers get to end, after the last fault. A retired worker may stay for 90 s.
+#: How long surplus owners and workers get to end, after the last fault. An idle worker is not surplus.
 TIDYING_S: Final = 120.0
 
 
