@@ -4,6 +4,8 @@ import pytest
 import trio
 
 from mesh.daemon.host.worker_cache import LEASE_S
+from mesh.daemon.network.view import MeshView
+from mesh.daemon.owner.succession import successor
 from mesh.daemon.owner.succession.successor import Successor
 from simulations.peers.tokens import tokens_of
 from tests.support.simulations.long_answers import PROMPT, TOKENS, long_answer, workers
@@ -73,6 +75,28 @@ def test_the_second_successor_goes_on_if_the_first_is_lost_just_after_it_has_tak
         mesh.stop(first)
         assert mesh.answers(survivor, job) and workers(mesh, survivor) == before
         assert mesh.served().owner != first
+
+
+def test_a_takeover_that_one_host_accepts_and_another_refuses_stops_no_ring(monkeypatch):
+    votes, honest = [], MeshView.owns
+
+    async def owns(view, site, job):
+        votes.append(view.site != overloaded and await honest(view, site, job))
+        return votes[-1]
+
+    with running("abcd", GIB) as mesh:
+        job = two_rings(mesh, "bcd")
+        mesh.wait(5)
+        before, counter, overloaded = workers(mesh), job.counter, min(job.sites)
+        with monkeypatch.context() as patch:
+            patch.setattr(MeshView, "owns", owns)
+            patch.setattr(Successor, "_is_silent", lambda self, followed: True)
+            patch.setattr(successor, "SILENT_S", 0.5)  # so the owner's records come too late
+            mesh.until(lambda: set(votes) == {True, False})
+            mesh.wait(3)
+        mesh.wait(2 * LEASE_S)
+        assert mesh.jobs() == [job] and job.counter == counter and not job.recovery_log.losses
+        assert mesh.answers("b", job) and workers(mesh) == before
 
 
 def test_a_successor_knows_which_ring_has_the_prefix_of_a_chat():
