@@ -1,5 +1,6 @@
 """What the status of every site says of a job's rings and standbys, in virtual time."""
 
+from mesh.cli.view.overview import show_overview
 from tests.support.simulations.heavy import heavy
 
 #: A device of this size holds the model alone.
@@ -63,3 +64,14 @@ def test_an_unmet_goal_is_a_problem_at_every_site_until_it_is_met():
         assert "survive=site is unmet: losing a" in problems_at(mesh, "c")["goal"]
         mesh.copy_spares()
         assert (listed_at(mesh, "c").condition, problems_at(mesh, "c")) == ("ready", {})
+
+
+def test_the_survivor_of_a_missing_ring_is_listed_as_idle_at_its_site(capsys):
+    with heavy("ab", files_at=["a", "b"]) as mesh:
+        job = mesh.submit()
+        mesh.stop("b")
+        mesh.wait(20)
+        (ring,) = listed_at(mesh, "a").rings
+        assert (ring["state"], sorted(states(ring["workers"]))) == ("missing", ["idle", "offline"])
+        show_overview({**mesh.ask("a", lambda client: client.status()), "served": []})
+        assert f"idle workers, whose memory counts as free: gpu0 of job {job.id} (" in capsys.readouterr().out
