@@ -40,6 +40,7 @@ logger = logging.getLogger(__name__)
 LEASE_S: Final = 5.0
 #: Long enough for a router to restart.
 IDLE_S: Final = 300.0
+_NO_EPOCH: Final = (0, "")
 
 
 class WorkerCache:
@@ -93,20 +94,18 @@ class WorkerCache:
             if other.is_idle and device_of(own) == device_of(slot)
         ]
         other, own = max([(job, slot), *idle], key=common_layers)
-        if other is job:
-            return
-        self._cache(job, job.reserved_bytes.keys() & {slot}, trio.current_time())
-        if slot in job.reserved_bytes:
-            return  # its worker is about to start, or to exit
-        logger.info("job %s takes the idle worker on %s that has its weights", job.id, slot)
-        # Two owners count the same epochs and sequences in a partition, and so do two rings.
-        counter, owner = other.shards[own].epoch
-        if not (other.id == job.id and counter < job.epoch[0] and owner in (job.epoch[1], request.epoch.predecessor)):
-            self._drop_caches(other, own)
-        self._move(other, own, job, slot)
-        if not other.reserved_bytes:
-            self._load.jobs.drop(other)
-        self._load.notify()
+        if other is not job:
+            self._cache(job, job.reserved_bytes.keys() & {slot}, trio.current_time())
+        if other is not job and slot not in job.reserved_bytes:  # else its own is about to start, or to exit
+            logger.info("job %s takes the idle worker on %s that has its weights", job.id, slot)
+            if other.id != job.id or not _precedes(other.shards[own], request.epoch):
+                self._drop_caches(other, own)
+            self._move(other, own, job, slot)
+            if not other.reserved_bytes:
+                self._load.jobs.drop(other)
+            self._load.notify()
+        elif (had := job.shards.get(slot)) and had.epoch != job.epoch and not _precedes(had, request.epoch):
+            self._drop_caches(job, slot)  # a former owner's, which may not be idle
 
     async def make_slot(self, job: HostedJob, slot: str) -> None:
         """End the longest idle worker on a slot's device, if the device has no room for another process."""
@@ -172,7 +171,7 @@ class WorkerCache:
 
     def _drop_caches(self, job: HostedJob, slot: str) -> None:
         self._pool.suspend(job.name, slot, forgets=True)
-        job.shards[slot] = job.shards[slot].changed(epoch=(0, ""))
+        job.shards[slot] = job.shards[slot].changed(epoch=_NO_EPOCH)
 
     def _move(self, source: HostedJob, slot: str, target: HostedJob, new_slot: str) -> None:
         self._pool.rename(source.name, slot, target.name, new_slot)
@@ -184,3 +183,9 @@ class WorkerCache:
         source.begun[slot] += 1
         source.end_observers()
         self._load.activity.forget(source.name, slot)
+
+
+def _precedes(shard: Assignment, epoch: peer_pb2.Epoch) -> bool:
+    """Whether a shard of a ring is from the past of an epoch. Both sides of a partition count the same epochs."""
+    counter, owner = shard.epoch
+    return shard.epoch == _NO_EPOCH or (counter < epoch.counter and owner in (epoch.owner, epoch.predecessor))

@@ -364,6 +364,9 @@ class World:
     def is_leaving(self, site):
         return False
 
+    def terms(self, site):
+        return {}
+
     def workers(self, site):
         return tuple(self.peers[site].workers.values()) if self.alive(site) else ()
 

@@ -342,7 +342,9 @@ async def release(
     for key in (restart, *_split_groups(former, following or former)):
         kept.pop(key, None)
     sites = {worker.site for worker in _workers(former) if worker.key not in kept}
-    sites |= hosts_of(view, job_of_ring(job)) if ends else set()
+    for site in hosts_of(view, name := job_of_ring(job)) if ends else ():
+        if (term := view.terms(site).get(name)) and term.holder == epoch.owner:  # a rival's workers may serve
+            sites.add(site)
     request = peer_pb2.ReleaseRequest(job=job, epoch=epoch, ends=ends)
     await release_at(view, sites.difference(lost), request, kept.values(), suspect=restart, failed_group=failed_group)
 
