@@ -59,6 +59,20 @@ def test_survivors_keep_their_workers_for_as_long_as_the_replacement_fetches(mon
         assert survivors[0] in mesh.simulation.floor.workers
 
 
+def test_idle_survivors_outlast_their_timer_while_the_replacement_fetches(monkeypatch):
+    monkeypatch.setattr(worker_cache, "IDLE_S", 10.0)
+    monkeypatch.setattr(race, "RENEW_S", 2.0)
+    with heavy() as mesh:
+        job = mesh.serve_on_a_and_b({"context": 2048, "concurrency": 1})
+        survivors = [each for each in mesh.simulation.floor.workers if each.site == "a"]
+        with mesh.without("c"):
+            mesh.begin("lose", 1000, "b")
+            mesh.wait(4)
+            assert job.lacking
+        mesh.wait(16)
+        assert list(mesh.simulation.floor.workers) == survivors
+
+
 def test_the_invariant_finds_a_job_that_ignores_a_return(monkeypatch):
     monkeypatch.setattr(race, "goes_back", lambda *_, **__: False)
     monkeypatch.setattr(race, "takes_rival", lambda *_: False)

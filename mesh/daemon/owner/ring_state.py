@@ -73,10 +73,6 @@ class RingState(Lifecycle):
     intact_share: float = 0.0
     #: The plan that was chosen for its next epoch, until that begins. A successor finds a former owner's `target` here.
     next_plan: Plan | None = None
-    #: While `plan` fetches its weights after a loss: the former plan, whose surviving workers stay meanwhile.
-    parked_plan: Plan | None = None
-    #: The devices that its last move has left, and when. It may still move back to them.
-    vacated: tuple[frozenset[str], float] = (frozenset(), 0.0)
     #: The plan to go back to when lost sites return: that which has served last, at any owner, or else the first.
     home: Plan | None = field(default=None, repr=False)
     #: The last epoch in which weights have arrived; 0 if none have.

@@ -61,7 +61,7 @@ Checking
    (`mesh.weights.eviction`). Without a pace before the move, or within ten minutes after it, the move stands.
    It also stands if a device of the former plan has slowed since. So does a move out of a slow GPU group, because it
    may have taken the one slow GPU: the next move then takes another.
-   For a minute, no other ring of the job moves for speed onto the devices that a ring has left. They are its way back.
+   No ring moves for speed onto a device where another ring of the job has an idle worker. That is the other's way back.
 9. A trial judges only what the job asks for. Under the objective latency, that is the pace. Under cost, it is the pace
    multiplied by the price. Under throughput, balanced and cost, a move stands unless there is a stream for each stage.
    Under first_token, a move always stands. By default, a move that was predicted to decode more slowly, for the sake

@@ -54,6 +54,7 @@ from topology.search.rings.objective import DEFAULT, goal_of
 from topology.snapshot import Snapshot
 from topology.survival.losses import shared_domains
 from topology.weights.rules import crawls
+from topology.workers import WorkerState
 
 logger = logging.getLogger(__name__)
 
@@ -327,9 +328,15 @@ class Moves:
         return frozenset() if doubted.isdisjoint(members) else doubted
 
     def _held_for_siblings(self, cause: Cause) -> frozenset[str]:
-        """The devices that other rings have just left (rule 8). If there are any, the ring is planned again later."""
-        vacated = (other.vacated for other in self._ring.job.rings if other is not self._ring)
-        held = frozenset[str]().union(*(devices for devices, at in vacated if trio.current_time() < at + STEADY_S))
+        """The devices on which other rings have idle workers (rule 8). If there are any, the ring plans again later."""
+        siblings = {other.id for other in self._ring.job.rings if other is not self._ring}
+        held = frozenset(
+            f"{site.name}/{device}"
+            for site in self._view.recent().sites
+            for worker in self._view.workers(site.name)
+            if worker.ring in siblings and worker.state is WorkerState.IDLE
+            for device in (device_of(worker.device), *worker.members)
+        )
         if held:
             self._plan_in(STEADY_S, cause)
         return held

@@ -265,7 +265,6 @@ async def _switch(live: LiveEpoch, plan: Plan, cause: Cause) -> NoReturn:
     ring = live.ring
     migration = Recovery(ring.counter + 1, cause.why, (), Detection(cause.how, ring.owner), is_move=True)
     ring.recovery_log.begin(live.plan, migration, trio.current_time())
-    ring.vacated = devices_of(live.plan) - devices_of(plan), trio.current_time()
     live.end(PlanChange(plan))
     await trio.sleep_forever()
 

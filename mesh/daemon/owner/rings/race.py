@@ -1,6 +1,6 @@
 """The race between a replacement and a lost site's return: rule 3 of `topology.weights.rules`.
 
-    the replacement:  fetch to disk (the former workers stay) ──> load ──> serve
+    the replacement:  fetch to disk (the former workers stay, idle if it has no use for them) ──> load ──> serve
     its rivals:       the former plan, once its sites answer; a new plan, once other sites are there
 
 A rival that wins ends the replacement's epoch. The blocks that have arrived stay on disk.
@@ -22,10 +22,10 @@ from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.progress import LoadProgress, LoadStep
 from mesh.daemon.jobs.sleepers import Sleeper
-from mesh.daemon.owner.deployment.deploy import release
 from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
 from mesh.daemon.owner.deployment.outcomes import PlanChange
 from mesh.daemon.owner.deployment.prefetch import prefetch
+from mesh.daemon.owner.deployment.unused import renew_idle_workers
 from mesh.daemon.owner.dropped import dropped
 from mesh.daemon.owner.planning.capacity import (
     AGAIN_S,
@@ -40,7 +40,7 @@ from mesh.daemon.owner.planning.estimates import estimate, usable_sites
 from mesh.daemon.owner.planning.inventory import loaded_workers
 from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.daemon.owner.planning.planning import RingPlanner
-from mesh.daemon.owner.ring_state import RingState, wire_epoch
+from mesh.daemon.owner.ring_state import RingState
 from mesh.errors import MeshError
 from topology.errors import TopologyError
 from topology.placement import placement
@@ -65,6 +65,8 @@ logger = logging.getLogger(__name__)
 #: For this long after workers have failed to start, a transfer has no rival on their devices and sites. Those have the
 #: weights, so they would win each race, fail again, and interrupt the transfer each time.
 REFUSED_S: Final = 60.0
+#: How often a ring that fetches restarts the timer of its idle workers (`mesh.daemon.host.worker_cache`).
+RENEW_S: Final = 60.0
 
 
 class Race:
@@ -84,8 +86,8 @@ class Race:
         self._losses = losses
         self._wake = wake
 
-    def keeps_workers(self, plan: Plan) -> bool:
-        """Whether the former plan's workers stay at first: for a plan's transfer, or for a lost site's return."""
+    def loads_later(self, plan: Plan) -> bool:
+        """Whether a plan leaves the former workers alone at first: for its transfer, or for a lost site's return."""
         found = self._estimate(self._view.recent(), plan)
         return bool(found.transfer.unavailable or self._patience_s(plan, found)) or fetches_first(
             found.transfer.seconds
@@ -100,7 +102,10 @@ class Race:
         return 0.0 if kept.issuperset(map(_weights, survivors)) else patience_s(found.load_s)
 
     async def fetch(self, plan: Plan, progress: LoadProgress, give_up_workers: Callable[[], Awaitable[None]]) -> None:
-        """Fetch what a plan lacks. The former workers go if a site reclaims their memory. Raises ShardFailed."""
+        """Fetch what a plan lacks, and keep the ring's idle workers meanwhile. Raises ShardFailed.
+
+        The former workers that the plan goes on with become idle too if a site reclaims their memory.
+        """
         ring = self._ring
 
         def report(key: str, done: int, total: int, step: LoadStep = LoadStep.LOADING) -> None:
@@ -109,28 +114,21 @@ class Race:
 
         async def yield_memory() -> None:
             await trio.sleep(LOOK_S)
-            await self._end_strays(plan)
             while not self._planning.sizing.is_reclaimed:  # noqa: ASYNC110 - sites remind each second
                 await trio.sleep(LOOK_S / 2)
             await give_up_workers()
             await trio.sleep_forever()
 
+        async def keep_idle_workers() -> None:
+            while True:
+                await trio.sleep(RENEW_S)
+                await renew_idle_workers(self._view, ring, plan)
+
         found = self._estimate(self._view.recent(), plan)
         patient_until = trio.current_time() + self._patience_s(plan, found)
         shards = [each for each in plan.shards if each.site in found.transfer.lacking_bytes]
-        await first_of(partial(prefetch, self._view, ring, plan, shards, report), yield_memory)
+        await first_of(partial(prefetch, self._view, ring, plan, shards, report), yield_memory, keep_idle_workers)
         await trio.sleep_until(patient_until)
-
-    async def _end_strays(self, plan: Plan) -> None:
-        """End the workers that still earlier plans have left at the sites of `plan`.
-
-        The epoch's subscriptions would keep them, and the planner would take their memory for another job's.
-        """
-        ring = self._ring
-        known = set(ring.home.sites if ring.home and ring.has_served else ())
-        known.update(ring.parked_plan.sites if ring.parked_plan else ())
-        with trio.move_on_after(LOOK_S):
-            await release(self._view, replace(plan, standbys=()), None, job=ring.id, epoch=wire_epoch(ring), lost=known)
 
     async def run(self, live: LiveEpoch, info: ModelInfo, *, is_first: bool) -> None:
         """End an epoch that loads as soon as a rival would serve sooner. The `is_first` plan of a job has no rival."""

@@ -54,6 +54,7 @@ from mesh.daemon.owner.deployment.outcomes import (
 )
 from mesh.daemon.owner.deployment.readiness import loading_target, with_reported_standbys
 from mesh.daemon.owner.deployment.routes import Routes
+from mesh.daemon.owner.deployment.unused import release_strays
 from mesh.daemon.owner.next_action import (
     EndedEpoch,
     FailJob,
@@ -361,11 +362,11 @@ class RingRunner:
         plan = with_drafts_of(self.model, plan, self.ring.wanted)
         if self.ring.plan is None:
             plan = self._context.control.deal(plan)
-        await self._begin_epoch(plan, spec, downloaded)
+        rival = await self._begin_epoch(plan, spec, downloaded)
         live = LiveEpoch(self.ring, plan, self._view, serving=self.serving, delays_s=self._report_delays_s)
         self._live = live
         async with trio.open_nursery() as nursery:
-            outcome = await self._deploy_and_serve(live, spec, downloaded, nursery)
+            outcome = await self._deploy_and_serve(live, spec, downloaded, rival, nursery)
             crash = await self._crash_of(live, outcome)
             if isinstance(outcome, Loss) and crash is None:
                 recovery = Recovery(
@@ -548,8 +549,11 @@ class RingRunner:
 
     # ---------------------------------------------------------------- deploying and serving
 
-    async def _begin_epoch(self, plan: Plan, spec: EpochSpec, downloaded: LoadProgress | None) -> None:
-        """Evict the jobs that `plan` displaces, publish the new epoch, and end the workers that it does not use."""
+    async def _begin_epoch(self, plan: Plan, spec: EpochSpec, downloaded: LoadProgress | None) -> Plan | None:
+        """Evict the jobs that `plan` displaces, publish the new epoch, and release the workers that it does not use.
+
+        Returns the former plan if that is a rival, to which the ring may go back while `plan` fetches (see `race`).
+        """
         ring = self.ring
         former = self.ring.plan
         has_fetched_weights = 0 < ring.fetched_in == ring.counter
@@ -559,26 +563,31 @@ class RingRunner:
         await self._context.control.vacate(ring, plan)
         claimant = ring.claimant(Purpose.RECOVERY if self.ring.has_served else Purpose.START)
         still_answering = await evict_for(self._view, claimant, plan.displaces)
-        # The former workers may stay while the new plan fetches its weights, in case a lost site returns first (see
-        # `race`). They must not if one of their sites is excluded, since they would go on sending to it.
+        # Workers must not wait for a fetch if one of their sites is excluded, since they would go on sending to it.
         may_stay = former is not None and not (
             spec.holdings or spec.restart_worker or still_answering or self._excluded_sites(former)
         )
-        ring.parked_plan = former if may_stay and self._race.keeps_workers(plan) else None
+        rival = former if may_stay and self._race.loads_later(plan) else None
         ring.begin_epoch(plan)
         self._changed()
         if downloaded is not None:
             ring.set_progress(downloaded.snapshot())
         if ring.state in (JobState.PLANNING, JobState.FETCHING):
             self._transition(JobState.LOADING)
-        if ring.parked_plan is None:
-            await self.release_workers(former, plan, restart=spec.restart_worker)
+        await self.release_workers(former, plan, restart=spec.restart_worker)
+        await release_strays(self._view, ring, plan)
         ring.recovery_log.step("released", trio.current_time())
         if still_answering and claimant.purpose is Purpose.START:
             await evict_when_idle(self._view, ring, still_answering, self._changed)
+        return rival
 
     async def _deploy_and_serve(
-        self, live: LiveEpoch, spec: EpochSpec, downloaded: LoadProgress | None, nursery: trio.Nursery
+        self,
+        live: LiveEpoch,
+        spec: EpochSpec,
+        downloaded: LoadProgress | None,
+        rival: Plan | None,
+        nursery: trio.Nursery,
     ) -> EpochOutcome:
         """Bring the epoch's ring up, and serve until the epoch ends. Its tasks run in `nursery`."""
         began_at = trio.current_time()
@@ -590,7 +599,7 @@ class RingRunner:
         if not spec.holdings:
             is_first = not (self.ring.has_served or self.ring.recovery_log.losses)
             nursery.start_soon(partial(self._race.run, live, self.model, is_first=is_first))
-        deployment = await live.unless_ended(partial(self._deploy, live, spec, routes, downloaded))
+        deployment = await live.unless_ended(partial(self._deploy, live, spec, routes, downloaded, rival))
         if isinstance(deployment, ShardFailed):
             return await self._diagnose(deployment, live, spec)
         if isinstance(deployment, PlannedEnd):
@@ -615,25 +624,21 @@ class RingRunner:
         return await live.wait_outcome()
 
     async def _deploy(
-        self, live: LiveEpoch, spec: EpochSpec, routes: Routes, progress: LoadProgress | None
+        self, live: LiveEpoch, spec: EpochSpec, routes: Routes, progress: LoadProgress | None, rival: Plan | None
     ) -> Deployment:
         """Deploy an epoch's plan. Raises ShardFailed.
 
-        If the former plan's workers were kept, the new weights are fetched to disk first, and only then do those
-        workers make room.
+        Beside a `rival`, the new weights are fetched to disk before any of that plan's workers has to make room.
         """
         ring = self.ring
         plan = live.plan
-        if (former := ring.parked_plan) is not None:
+        if rival is not None:
             progress = LoadProgress(ring.owner, weight_sizes(plan), trio.current_time)
             try:
-                await self._race.fetch(plan, progress, partial(self.release_workers, former))
+                await self._race.fetch(plan, progress, partial(self.release_workers, rival))
             except BaseException:
-                ring.amend_plan(former)  # its workers are those that the next epoch finds
+                ring.amend_plan(rival)  # nothing of `plan` was loaded, so the ring still waits for the former sites
                 raise
-            finally:
-                ring.parked_plan = None
-            await self.release_workers(former, plan)
         return await deploy(live, spec, routes, draft=assigned(self.model, plan, ring), downloaded=progress)
 
     # ---------------------------------------------------------------- after a failure
