@@ -47,7 +47,7 @@ async def test_a_job_goes_on_by_itself_when_a_lost_site_is_back(tmp_path, autoju
             job = world.coordinator.job
             assert (job.state, job.status().waiting_for) == ("recovering", told[-1])
             assert job.status().loaded_bytes == 0
-            assert not world.peers["a"].released  # its host parks the worker
+            assert len(world.peers["a"].released) == 1  # a further release would restart the idle worker's timer
             world.peers["b"].dead = False
 
         tokens = []
