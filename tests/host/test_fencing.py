@@ -81,6 +81,14 @@ async def test_the_winner_of_a_partition_needs_a_higher_term_and_gets_only_the_w
         assert service.load.jobs.terms() == {JOB: (2, "owner")} and pool.forgotten and not pool.released
 
 
+async def test_an_owner_that_has_yielded_and_takes_over_again_resumes_none_of_its_former_caches(autojump_clock):
+    async with serving() as (service, pool):
+        await service.prepare(prepare(JOB, 6), unheard)
+        await trio.sleep(2 * LEASE_S)
+        await service.prepare(preparing(of("owner", term=2, counter=7, predecessor="heir")), unheard)
+        assert pool.forgotten and not pool.released
+
+
 @pytest.mark.parametrize(
     "called",
     [

@@ -129,6 +129,13 @@ async def test_a_worker_ends_at_once_if_its_owner_says_so_also_an_idle_one(autoj
         assert len(pool.released) == 1 and not service.inventory()
 
 
+@pytest.mark.parametrize("all_rings", [False, True])
+async def test_the_end_of_another_ring_ends_it_only_with_the_whole_job(autojump_clock, all_rings):
+    async with released() as (service, pool):
+        await service.release(peer_pb2.ReleaseRequest(job=f"{JOB}-r1", epoch=epoch(1), ends=True, all_rings=all_rings))
+        assert bool(pool.released) == all_rings
+
+
 @pytest.mark.parametrize("why", ["its job ends", "its site is drained", "its site is paused", "its owner is revoked"])
 async def test_it_ends_early_if(autojump_clock, why):
     async with released() as (service, pool):

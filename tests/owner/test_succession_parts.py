@@ -11,10 +11,13 @@ from hypothesis import strategies as st
 
 from mesh.daemon.jobs.appointments import MAX_APPOINTMENTS, Appointments, shortened
 from mesh.daemon.jobs.ids import new_id
-from mesh.daemon.owner.succession.claims import WITHDRAWN, owned
+from mesh.daemon.jobs.published import PublishedJob
+from mesh.daemon.owner.succession.claims import ORPHANS, WITHDRAWN, orphan_rows, orphans_of, owned
 from mesh.daemon.owner.succession.order import SUCCESSORS, first, successors
 from mesh.daemon.owner.succession.record import MAX_JOB_BYTES, MAX_REQUESTS, MAX_TOKENS, RecordCopy, SuccessorCursor
 from mesh.daemon.owner.succession.verdict import SuccessionVerdict, judge
+from mesh.gossip.state.values import pack_value
+from mesh.protocol.observed import Observed, SeenRing, SeenWorker
 from mesh.sampling import SamplingParams
 from mesh.wire.limits import MAX_REPLY_BYTES
 from mesh.wire.v1 import mesh_pb2, peer_pb2
@@ -231,3 +234,9 @@ def test_where_all_see_the_same_losses_exactly_one_takes_over(order, dead):
     alive = [site for site in order if site not in dead]
     verdicts = [judge(site, order, owner="a", current_owner=None, lost={"a", *dead}) for site in alive]
     assert verdicts.count(SuccessionVerdict.TAKE_OVER) == min(1, len(alive))
+
+
+def test_gossip_takes_the_entry_of_an_orphan_whose_rings_are_observed():
+    ring = SeenRing("j", "ready", "", (SeenWorker("a/gpu0", 0, 4, "ready"),), False)
+    rows = orphan_rows({("a", "j"): PublishedJob(state="ready", observed=Observed((ring,)))})
+    assert orphans_of("a", {"b": msgpack.unpackb(pack_value({ORPHANS: rows}))}) == {"j": {"state": "ready"}}

@@ -12,6 +12,7 @@ from mesh.wire.v1.identity_pb2 import TrustRequest
 from mesh.wire.v1.identity_pb2_grpc import IdentityStub
 from mesh.wire.v1.mesh_pb2 import TrainSpec
 from simulations.peers.training import ASKED
+from tests.support.simulations.long_answers import workers
 from tests.support.simulations.sites import running
 
 ONLY = {"trusted_only": True}
@@ -144,3 +145,17 @@ def test_a_training_leaves_a_site_that_loses_its_mark():
         mesh.wait(10)
         assert {worker.site for worker in mesh.simulation.floor.workers} == {"a"}
         mesh.cancel("a", mesh.jobs()[0])
+
+
+def test_the_idle_worker_of_a_job_that_waits_ends_when_its_site_loses_the_mark():
+    with running() as mesh:
+        mark(mesh, "abc")
+        job = mesh.submit({**ONLY, "sites": ["b", "c"]})
+        mesh.stop("c")
+        mesh.wait(15)
+        assert job.waiting and workers(mesh, "b")
+        mark(mesh, "b", trusted=False)
+        mesh.until(lambda: not workers(mesh, "b"), within_s=5)
+        mesh.cancel("a", job)
+        mesh.start("c")
+        mesh.wait(10)

@@ -12,8 +12,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mesh.daemon.owner.deployment.resumption import begin
+from mesh.daemon.owner.deployment.resumption import begin, resume
 from mesh.protocol.worker import FailureEvent, ResumeRequest, StartGeneration, StopGeneration, WorkerRequest
+from mesh.wire.v1 import peer_pb2
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.inbox import Interrupted
 from mesh.worker.ring.cache.caches import SequenceTable
@@ -529,3 +530,10 @@ def test_no_loss_at_any_time_changes_a_token(stages, shared, prompts, losses, ma
 )
 def test_each_stage_begins_where_the_next_token_comes_soonest(positions, outputs, starts):
     assert begin(positions, outputs) == starts
+
+
+@pytest.mark.parametrize(("answered_in", "starts"), [(3, [[59]]), (4, [])])
+def test_a_worker_that_was_idle_while_an_answer_went_on_resumes_none_of_it(answered_in, starts):
+    plan = SimpleNamespace(stages=[SimpleNamespace(workers=[SimpleNamespace(key="a/gpu0")])])
+    cached = {"a/gpu0": [peer_pb2.Held(request="r", number=1, positions=70, epoch=3)]}
+    assert [each.starts for each in resume(plan, cached, {"r": [5] * 60}, answered_in=answered_in)] == starts

@@ -37,6 +37,8 @@ class HostedJob:
     name: str
     #: The latest epoch, which names the current owner.
     epoch: Epoch = (0, "")
+    #: The number of the term in which that epoch has begun.
+    term: int = 0
     listeners: set[trio.MemorySendChannel[peer_pb2.WorkerEvent]] = field(default_factory=set)
     #: Further readers of the workers' events, within the present epoch. They do not keep the workers alive.
     observers: set[trio.MemorySendChannel[peer_pb2.WorkerEvent]] = field(default_factory=set)

@@ -75,6 +75,7 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         "predecessor": FieldBounds(0, 63),
         "appointments": FieldBounds(1, MAX_APPOINTMENT_BYTES, max_items=MAX_APPOINTMENTS),
         "only_idle": FieldBounds(0, 1),
+        "all_rings": FieldBounds(0, 1),
         "ends": FieldBounds(0, 1),
         "here": FieldBounds(0, 1),
         "wants_weights": FieldBounds(0, 1),

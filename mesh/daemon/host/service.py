@@ -397,7 +397,9 @@ class PeerService:
         self.cache.begin_epoch(request)
         if self.load.jobs.term(request) != before:
             self.load.notify()
-        return self._admit(request)
+        job = self._admit(request)
+        job.term = request.epoch.term
+        return job
 
     def _admit(self, request: OfJob) -> HostedJob:
         return self.load.jobs.admit(request)

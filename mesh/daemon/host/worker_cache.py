@@ -60,14 +60,15 @@ class WorkerCache:
     async def release(self, request: peer_pb2.ReleaseRequest, job: HostedJob) -> None:
         """Let the workers of the ring `job` go (rule 1)."""
         idle = [each for each in self._load.jobs.of_job(request) if each.is_idle]
-        for each in (each for each in idle if each.id == request.job):
+        own = [each for each in idle if each.id == request.job]
+        for each in own:
             each.orphaned_at = trio.current_time()
         if not request.ends:
             self._cache(job, job.reserved_bytes.keys() - {*request.keep, request.suspect}, trio.current_time())
             self._suspend_released()
         async with trio.open_nursery() as nursery:
-            for each in idle:
-                if request.ends or (each.id == request.job and request.suspect in each.reserved_bytes):
+            for each in idle if request.all_rings else own:
+                if request.ends or request.suspect in each.reserved_bytes:
                     nursery.start_soon(self._supervisor.end_job, each, frozenset())
             nursery.start_soon(self._supervisor.end_job, job, frozenset(request.keep))
 
@@ -98,13 +99,13 @@ class WorkerCache:
             self._cache(job, job.reserved_bytes.keys() & {slot}, trio.current_time())
         if other is not job and slot not in job.reserved_bytes:  # else its own is about to start, or to exit
             logger.info("job %s takes the idle worker on %s that has its weights", job.id, slot)
-            if other.id != job.id or not _precedes(other.shards[own], request.epoch):
+            if other.id != job.id or not _precedes(other, own, request.epoch):
                 self._drop_caches(other, own)
             self._move(other, own, job, slot)
             if not other.reserved_bytes:
                 self._load.jobs.drop(other)
             self._load.notify()
-        elif (had := job.shards.get(slot)) and had.epoch != job.epoch and not _precedes(had, request.epoch):
+        elif (had := job.shards.get(slot)) and had.epoch != job.epoch and not _precedes(job, slot, request.epoch):
             self._drop_caches(job, slot)  # a former owner's, which may not be idle
 
     async def make_slot(self, job: HostedJob, slot: str) -> None:
@@ -156,8 +157,8 @@ class WorkerCache:
             logger.info("job %s: its worker on %s is idle", job.id, slot)
             # No site has such a name, so no request can address the record.
             name = f"{job.origin}~{next(self._numbers)}/{job.id}"
-            record = self._load.jobs.by_name[name] = HostedJob(name, job.epoch, orphaned_at=since, is_idle=True)
-            record.wanted_at, record.computes = trio.current_time(), True
+            record = self._load.jobs.by_name[name] = HostedJob(name, job.epoch, job.term, orphaned_at=since)
+            record.wanted_at, record.is_idle, record.computes = trio.current_time(), True, True
             job.shards[slot] = self._pool.shard(job.name, slot) or job.shards[slot]  # its next one may not have begun
             self._move(job, slot, record, slot)
             self._load.notify()
@@ -185,7 +186,9 @@ class WorkerCache:
         self._load.activity.forget(source.name, slot)
 
 
-def _precedes(shard: Assignment, epoch: peer_pb2.Epoch) -> bool:
-    """Whether a shard of a ring is from the past of an epoch. Both sides of a partition count the same epochs."""
-    counter, owner = shard.epoch
-    return shard.epoch == _NO_EPOCH or (counter < epoch.counter and owner in (epoch.owner, epoch.predecessor))
+def _precedes(job: HostedJob, slot: str, epoch: peer_pb2.Epoch) -> bool:
+    """Whether a worker's last epoch lies in the past of a call's. Both sides of a partition count the same epochs."""
+    counter, owner = job.shards[slot].epoch
+    # A site that takes a job over may have owned it before, on the losing side.
+    is_own = owner == epoch.owner and (job.term == epoch.term or not epoch.predecessor)
+    return (counter, owner) == _NO_EPOCH or (counter < epoch.counter and (is_own or owner == epoch.predecessor))

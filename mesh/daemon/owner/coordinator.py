@@ -26,6 +26,7 @@ from mesh.daemon.jobs.fetch import HubDownloads
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.rights import User
+from mesh.daemon.owner.deployment.unused import end_excluded_workers
 from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.capacity import recovery_timeout_s
@@ -169,6 +170,7 @@ class Coordinator(Workload):
             self.rings.run(nursery, fail)
             nursery.start_soon(SurvivalWatch(self._context, self.rings).run)
             nursery.start_soon(self._publish_observed)
+            nursery.start_soon(end_excluded_workers, self._context.view, self.job)
             try:
                 await self._reconciler.run()
             finally:

@@ -121,6 +121,8 @@ class JobRecord:
     rings: tuple[RingRecord, ...] = ()
     #: After a restart the owner learns its term from the hosts.
     term: int = 0
+    #: `RingState.answered_in`, by the ring's id.
+    answered_in: dict[str, int] = field(default_factory=dict)
     foreground: dict[str, int] = field(default_factory=dict)
     claimed_bytes: int = 0
     dials: dict[tuple[str, str], str] = field(default_factory=dict)
@@ -166,6 +168,7 @@ class JobRecord:
             submissions=dict(job.rights.submissions),
             foreground=dict(job.rights.foreground),
             term=job.ownership.term,
+            answered_in={ring.id: ring.answered_in for ring in job.rings},
             claimed_bytes=job.claimed_bytes,
             dials=job.dials,
             breaks=job.breaks,
@@ -217,6 +220,8 @@ class JobRecord:
             job.work, job.workers, job.report = self.work, self.workers, self.report
         elif is_deployed and self.rings:
             job.rings = tuple(ring.ring(job) for ring in self.rings)
+        for ring in job.rings:
+            ring.answered_in = self.answered_in.get(ring.id, 0)
         return job
 
 

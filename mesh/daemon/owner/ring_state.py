@@ -75,6 +75,8 @@ class RingState(Lifecycle):
     next_plan: Plan | None = None
     #: The plan to go back to when lost sites return: that which has served last, at any owner, or else the first.
     home: Plan | None = field(default=None, repr=False)
+    #: The last epoch in which a request has got a token, here or at a former owner.
+    answered_in: int = 0
     #: The last epoch in which weights have arrived; 0 if none have.
     fetched_in: int = 0
     #: Whether a mirror or a successor is taking over, with the KV caches of the ring's requests.

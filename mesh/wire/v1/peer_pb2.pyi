@@ -1236,6 +1236,7 @@ class ReleaseRequest(_message.Message):
     FAILED_GROUP_FIELD_NUMBER: _builtins.int
     GROUP_FAILURE_FIELD_NUMBER: _builtins.int
     ENDS_FIELD_NUMBER: _builtins.int
+    ALL_RINGS_FIELD_NUMBER: _builtins.int
     SUSPECT_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     failed_group: _builtins.str
@@ -1243,7 +1244,9 @@ class ReleaseRequest(_message.Message):
     group_failure: _builtins.str
     """how that group failed"""
     ends: _builtins.bool
-    """the workers end, and so do the job's idle ones: see mesh.daemon.host.worker_cache"""
+    """the workers end, and so do the ring's idle ones: see mesh.daemon.host.worker_cache"""
+    all_rings: _builtins.bool
+    """with `ends`: also the idle workers of the job's other rings"""
     suspect: _builtins.str
     """a device whose worker ends in any case"""
     @_builtins.property
@@ -1261,11 +1264,12 @@ class ReleaseRequest(_message.Message):
         failed_group: _builtins.str = ...,
         group_failure: _builtins.str = ...,
         ends: _builtins.bool = ...,
+        all_rings: _builtins.bool = ...,
         suspect: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ends", b"ends", "epoch", b"epoch", "failed_group", b"failed_group", "group_failure", b"group_failure", "job", b"job", "keep", b"keep", "suspect", b"suspect"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_rings", b"all_rings", "ends", b"ends", "epoch", b"epoch", "failed_group", b"failed_group", "group_failure", b"group_failure", "job", b"job", "keep", b"keep", "suspect", b"suspect"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -252,7 +252,7 @@ async def _connect_shards(
 
     texts = live.serving.texts()
     cached = {worker: holdings.held for worker, holdings in loaded.items()}
-    resumed = resume(plan, cached, texts, spec.refused_counter)
+    resumed = resume(plan, cached, texts, spec.refused_counter, ring.answered_in)
     needed_positions = [len(text) * len(plan.stages) for text in texts.values()]
     cached_positions = sum(sum(request.starts) for request in resumed)
     ring.recovery_log.replays(needed_positions, cached_positions)
@@ -331,12 +331,13 @@ async def release(
     restart: str = "",
     failed_group: Crash | None = None,
     ends: bool = False,
+    all_rings: bool = False,
 ) -> None:
     """Release the workers of the plan `former` that the plan `following` does not use, and end the worker `restart`.
 
-    They become idle (`mesh.daemon.host.worker_cache`), unless this `ends` them and all idle workers of their job.
-    Best effort: their leases expire anyway. Sites that are `lost` or have no such worker are not called. The site of a
-    `failed_group` is told how that GPU group failed.
+    They become idle (`mesh.daemon.host.worker_cache`), unless this `ends` them and their ring's idle workers, or
+    those of `all_rings`. Best effort: their leases expire anyway. Sites that are `lost` or have no such worker are not
+    called. The site of a `failed_group` is told how that GPU group failed.
     """
     kept = {} if following is None else {worker.key: worker for worker in _workers(following)}
     for key in (restart, *_split_groups(former, following or former)):
@@ -345,7 +346,7 @@ async def release(
     for site in hosts_of(view, name := job_of_ring(job)) if ends else ():
         if (term := view.terms(site).get(name)) and term.holder == epoch.owner:  # a rival's workers may serve
             sites.add(site)
-    request = peer_pb2.ReleaseRequest(job=job, epoch=epoch, ends=ends)
+    request = peer_pb2.ReleaseRequest(job=job, epoch=epoch, ends=ends, all_rings=all_rings)
     await release_at(view, sites.difference(lost), request, kept.values(), suspect=restart, failed_group=failed_group)
 
 

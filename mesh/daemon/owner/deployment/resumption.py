@@ -28,13 +28,15 @@ _MAX_PREFIXES: Final = 256
 
 
 def resume(
-    plan: Plan, holdings: HeldBy, texts: Mapping[str, Sequence[int]], refused: int = 0
+    plan: Plan, holdings: HeldBy, texts: Mapping[str, Sequence[int]], refused: int = 0, answered_in: int = 0
 ) -> list[peer_pb2.Resumed]:
     """Compute each stage's start position for every request that is at least partly cached.
 
     `texts` has each request's prompt and tokens so far. `refused` is the counter of an epoch that had the same workers
-    and failed to begin: a worker that missed that epoch has missed no token.
+    and failed to begin: a worker that missed that epoch has missed no token. `answered_in` is the last epoch that has
+    given a token. A worker that was idle then may have cached another continuation, so its caches do not count.
     """
+    holdings = {worker: [each for each in held if each.epoch >= answered_in] for worker, held in holdings.items()}
     resumed = []
     for request, text in texts.items():
         stages = [

@@ -10,8 +10,10 @@ from mesh.daemon.jobs.peers import ClusterView, hosts_of
 from mesh.daemon.owner.deployment.deploy import release_at
 from mesh.daemon.owner.deployment.live_epoch import PING_DEADLINE_S
 from mesh.daemon.owner.deployment.readiness import reported
-from mesh.daemon.owner.ring_state import RingState, wire_epoch
+from mesh.daemon.owner.planning.capacity import LOOK_S
+from mesh.daemon.owner.ring_state import RingSet, RingState, wire_epoch
 from mesh.wire.v1 import peer_pb2
+from topology.placement import is_confined, to_leave
 from topology.plan import Plan, Shard, Standby
 from topology.survival.losses import site_of
 from topology.workers import WorkerState
@@ -32,6 +34,20 @@ async def renew_idle_workers(view: ClusterView, ring: RingState, plan: Plan) -> 
     """Restart the timer of a ring's idle workers, and leave those of `plan` in use."""
     found = reported(view, ring.id, hosts_of(view, ring.job.id))
     await _release(view, ring, plan, {site_of(key) for key, each in found.items() if each.state is WorkerState.IDLE})
+
+
+async def end_excluded_workers(view: ClusterView, job: RingSet) -> None:
+    """End a job's workers at the sites that its constraints come to forbid, because their caches have its texts.
+
+    Runs until cancelled, or returns if the constraints forbid no site.
+    """
+    while is_confined(job.wanted):
+        await trio.sleep(LOOK_S)
+        excluded = to_leave(hosts_of(view, job.id), view.recent(), job.wanted, view.trusts)
+        for ring in job.rings if excluded and not job.ownership.dormant else ():
+            request = peer_pb2.ReleaseRequest(job=ring.id, epoch=wire_epoch(ring), ends=True, all_rings=True)
+            with trio.move_on_after(PING_DEADLINE_S):
+                await release_at(view, excluded, request)
 
 
 async def _release(view: ClusterView, ring: RingState, plan: Plan, sites: Collection[str]) -> None:

@@ -607,7 +607,7 @@ class RequestManager:
         before_s = None if request is None else request.timeline.last
         if request is None or not request.accept(event):
             return
-        generated = len(request.tokens) - event.index
+        generated, self.ring.answered_in = len(request.tokens) - event.index, self.ring.counter
         self.tokens_total += generated
         self._totals.tokens += generated
         if before_s is None:

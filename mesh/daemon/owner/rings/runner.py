@@ -33,10 +33,9 @@ import trio
 from mesh.daemon.jobs.deadlines import DISPLACE_DEADLINE_S
 from mesh.daemon.jobs.memory import Purpose
 from mesh.daemon.jobs.model import ModelInfo
-from mesh.daemon.jobs.peers import hosts_of
 from mesh.daemon.jobs.progress import LoadProgress, weight_sizes
 from mesh.daemon.owner.crashes import DEVICE, GROUP, Crash
-from mesh.daemon.owner.deployment.deploy import Deployment, EpochSpec, deploy, release, release_at
+from mesh.daemon.owner.deployment.deploy import Deployment, EpochSpec, deploy, release
 from mesh.daemon.owner.deployment.detours import Detours
 from mesh.daemon.owner.deployment.eviction import FINISH_S, Eviction, evict_for, evict_when_idle
 from mesh.daemon.owner.deployment.live_epoch import PING_DEADLINE_S, LiveEpoch
@@ -96,7 +95,6 @@ from mesh.errors import (
     is_without_source,
 )
 from mesh.protocol.job_states import JobState
-from mesh.wire.v1 import peer_pb2
 from topology import Plan, TopologyError
 from topology.placement import is_confined, to_leave
 from topology.plan import device_of
@@ -497,15 +495,6 @@ class RingRunner:
             await trio.sleep(LOOK_S)
             for site, reason in self._excluded_sites(self.ring.standbys.with_mirrors(live.plan)).items():
                 live.declare_lost(site, f"{site} is {reason}")
-            self._end_excluded_workers()
-
-    def _end_excluded_workers(self) -> None:
-        """End the job's workers, idle ones too, at the sites that its constraints now forbid. They have its texts."""
-        ring, view = self.ring, self._view
-        hosts = hosts_of(view, ring.job.id) if is_confined(ring.wanted) else set()
-        if hosts and (excluded := to_leave(hosts, view.recent(), ring.wanted, view.trusts)):
-            request = peer_pb2.ReleaseRequest(job=ring.id, epoch=wire_epoch(ring), ends=True)
-            self._spawn(partial(release_at, view, excluded, request))
 
     async def _back_out_of_race(self, former: Plan) -> None:
         """Release the workers after another job has taken their memory first, and let gossip catch up.
@@ -787,7 +776,6 @@ class RingRunner:
         """
         if former is None:
             return
-        self._end_excluded_workers()
         skipped = self._losses.sites(trio.current_time())
         if (standbys := self.ring.standbys).mirrors:
             former = standbys.with_mirrors(former)
@@ -807,6 +795,7 @@ class RingRunner:
             restart=restart,
             failed_group=failed_group,
             ends=ends,
+            all_rings=ends and (self.ring.job.ended or self._context.job.is_unloaded),
         )
         if following is not None:
             self._spawn(partial(release_at_sites, lost=skipped.union(following.sites)))

@@ -14,6 +14,7 @@ from mesh.daemon.jobs.ids import id_is_of
 from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.owner.job import OwnedJob
 from mesh.protocol.job_states import JobState
+from mesh.protocol.observed import Observed
 
 #: What a site publishes as the state of a job that has ended for good: a user has ended it, or it has done its work.
 WITHDRAWN, FINISHED = "withdrawn", str(JobState.FINISHED)
@@ -33,8 +34,11 @@ Orphans = Mapping[tuple[str, str], PublishedJob]
 
 
 def orphan_rows(orphans: Orphans) -> list[list[Any]]:
-    """The value of `ORPHANS`: the owner, the id and the entry of each job, without its replicas."""
-    return [[owner, job, replace(entry, scaled={}).to_entry()] for (owner, job), entry in orphans.items()]
+    """The value of `ORPHANS`: the owner, the id and the entry of each job, without its rings.
+
+    With them the value would be nested deeper than gossip allows.
+    """
+    return [[*key, replace(entry, scaled={}, observed=Observed()).to_entry()] for key, entry in orphans.items()]
 
 
 def orphans_of(owner: str, published: Mapping[str, Any]) -> dict[str, Any]:

@@ -121,6 +121,7 @@ class _SentJob(Struct):
     rings: list[_SentRing]
     unloaded: bool
     term: int
+    answered_in: dict[str, int]
 
 
 def pack_job(job: OwnedJob, info: ModelInfo | None, appointment: bytes, weights: bytes = b"") -> bytes:
@@ -141,6 +142,7 @@ def pack_record(record: JobRecord, appointment: bytes, weights: bytes) -> bytes:
         constraints=record.constraints,
         unloaded=record.is_unloaded,
         term=record.term,
+        answered_in=record.answered_in,
         names=list(record.names),
         alone=record.alone,
         submitter=record.submitter,
@@ -228,6 +230,7 @@ class RecordedJob:
                 listed_by=listed_by,
                 is_unloaded=sent.unloaded,
                 term=sent.term,
+                answered_in=sent.answered_in,
                 fallbacks=sent.fallbacks,
             )
             recorded = record.job(is_deployed=True)

@@ -197,6 +197,7 @@ def _fingerprint(coordinator: Workload) -> tuple[object, ...]:
     rings = [
         (
             ring.facts._replace(move=None),
+            ring.answered_in,
             id(ring.plan),
             id(ring.target),
             ring.standbys.ready if ring.standbys.mirrors else None,

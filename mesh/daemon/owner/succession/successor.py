@@ -27,7 +27,7 @@ from typing import Any, Final
 import trio
 
 from mesh.common.concurrency import first_of
-from mesh.daemon.jobs.appointments import shortened
+from mesh.daemon.jobs.appointments import MAX_APPOINTMENTS, shortened
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import ClusterView, hosts_of
 from mesh.daemon.jobs.published import Elsewhere, PublishedJob
@@ -433,6 +433,9 @@ class Successor:
         Returns True to resubscribe to the owner, and False to stop following the job.
         """
         assert followed.job is not None
+        if len(shortened(followed.job.record.appointments, self._site)) > MAX_APPOINTMENTS:
+            logger.warning("job %s has had too many owners to be taken over: submit it again", followed.id)
+            return False
         self._mark_orphan(followed)
         successors, earlier_until = followed.job.record.successors, trio.current_time() + EARLIER_S
         earlier = tuple(takewhile(self._site.__ne__, successors))
