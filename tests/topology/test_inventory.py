@@ -9,6 +9,7 @@ import pytest
 from mesh.daemon.owner.planning.inventory import reusable_workers
 from mesh.protocol.assignment import assignments
 from mesh.scenarios.models import find_model
+from tests.support.topology import meshes
 from topology import Site, Snapshot, partition
 from topology.files.cluster import read_cluster
 from topology.replan.inventory import loaded_stages, workers_of
@@ -22,8 +23,11 @@ def mesh(*machines, **site):
     sites = [{"name": f"s{number}", "devices": [devices], **site} for number, devices in enumerate(machines)]
     pairs = ((a, b) for a in range(len(sites)) for b in range(a))
     links = [{"from": f"s{a}", "to": f"s{b}", "rtt": "2 ms", "bandwidth": "10 Gbit/s"} for a, b in pairs]
-    snapshot = read_cluster({"sites": sites, "links": links})[0]
-    disk = Disk(tuple(ModelCopy(model.name, ((0, model.layers),)) for model in (LARGE, QUANTISED)))
+    return with_disks(read_cluster({"sites": sites, "links": links})[0], LARGE, QUANTISED)
+
+
+def with_disks(snapshot, *models):
+    disk = Disk(tuple(ModelCopy(model.name, ((0, model.layers),)) for model in models))
     return replace(snapshot, sites=tuple(replace(each, disk=disk) for each in snapshot.sites))
 
 
@@ -145,6 +149,14 @@ def test_a_ring_whose_workers_are_gone_takes_idle_ones_and_one_that_serves_does_
         assert again(workers={"s0": [*workers_of(idle)["s0"], *workers_of(own)["s0"]]}).stages == own.stages
         unloaded = again(workers={})
         assert unloaded.stages == own.stages and "0% of the layer weights stay where they are" in " ".join(unloaded.why)
+
+
+def test_a_slower_place_is_kept_only_for_workers_that_are_there():
+    plan = partition(meshes.mesh([meshes.site("a", meshes.cpu(memory=2**30))], {}), meshes.SMOL)
+    sites = [meshes.site(name, meshes.cpu(memory=2**30, speed=speed)) for name, speed in (("a", 15e9), ("b", 18e9))]
+    snapshot = with_disks(meshes.mesh(sites, {"a-b": 1}), meshes.SMOL)
+    again = partial(partition, snapshot, meshes.SMOL, previous=plan, down=True)
+    assert (again().ring, again(workers={}).ring) == (("a",), ("b",))
 
 
 def test_healthy_workers_do_not_load_for_longer_than_the_transfer_that_this_would_save():

@@ -215,7 +215,10 @@ def steadiest(
     nearly = NEARLY_BEST if streams else TOLERANCE
     loaded = LoadedWeights(search.model, workers)
     planned = LoadedWeights(search.model, workers_of(replace(previous, standbys=())))
-    left = loaded.kept_bytes(previous.stages, only=_nodes(search, previous))
+    present = _nodes(search, previous)
+    left = loaded.kept_bytes(previous.stages, only=present)
+    if not left and any(shard.key in present for shard in previous.shards):
+        stay = min(stay, nearly)  # its devices have no worker to stay for
 
     @cache
     def estimate(stages: tuple[Stage, ...]) -> Estimate:

@@ -237,8 +237,8 @@ class RingPlanner:
         present = ring.plan and smallest(ring.standbys.without_failed(ring.plan))
         previous = present and by_device(present)
         self._preliminary = self._view.recent().preliminary
-        # A ring that is down goes before the siblings that have no place: their workers end.
-        yielding = [other.id for other in ring.job.rings if not (other.is_placed or ring.is_ready)]
+        # A ring without a place may have what its siblings have left behind. The devices that they use are `taken`.
+        yielding = [] if ring.is_placed else [other.id for other in ring.job.rings]
         snapshot = self._usable(avoid, taken).without_workers([ring.id, *yielding]).with_freed(freed)
         snapshot = snapshot.without_groups() if terms.without_groups else snapshot
         if present and not (ring.is_ready and len(present.standbys) >= constraints.standbys):
