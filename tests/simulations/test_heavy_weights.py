@@ -78,7 +78,7 @@ def test_the_invariant_finds_a_job_that_ignores_a_return(monkeypatch):
     monkeypatch.setattr(race, "takes_rival", lambda *_: False)
     with heavy() as mesh:
         mesh.serve_on_a_and_b()
-        mesh.begin("freeze", 5, "b")
+        mesh.begin("lose", 5, "b")
         with pytest.raises(AssertionError, match="quickest_way_back"):
             mesh.wait(45)
 
