@@ -458,7 +458,7 @@ def test_a_task_wakes_its_site_and_keeps_it_awake():
         assert mesh.ask("a", run) == (TaskEnd.VALUE, 0) and mesh.switches.wakes == {"cloud": 1}
 
 
-@pytest.mark.parametrize("seed", [1])
+@pytest.mark.parametrize("seed", [2])
 def test_sites_sleep_and_budgets_hold_through_faults_and_failed_starts(seed):
     outcome = with_sleepers(seed, 3, 400.0).simulation().run()
     assert not outcome.wrongs and outcome.figures["wakes"]

@@ -23,10 +23,11 @@ def workers_of(plan: Plan) -> Inventory:
     standbys = (replace(plan.stages[each.stage], shards=(plan.held_by(each),)) for each in plan.standbys)
     found = defaultdict(list)
     for stage in (*plan.stages, *standbys):
-        layers = plan.model.file_layer(stage.start), plan.model.file_layer(stage.end)
+        start, end = plan.model.file_layer(stage.start), plan.model.file_layer(stage.end)
         for shard in stage.workers:
-            cuts = _cuts(plan.model, stage, shard)
-            found[shard.site].append(Worker("", shard.device, WorkerState.READY, {}, {}, *layers, *cuts))
+            held, kv_heads, columns, heads, members = _cuts(plan.model, stage, shard)
+            worker = Worker("", shard.device, WorkerState.READY, start=start, end=end, held=held, members=members)
+            found[shard.site].append(replace(worker, kv_heads=kv_heads, columns=columns, heads=heads))
     return dict(found)
 
 

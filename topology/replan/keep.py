@@ -36,6 +36,7 @@ from topology.weights.rules import (
     is_stopgap,
     tolerance,
 )
+from topology.workers import WorkerState
 
 #: A plan that keeps more weights in place may be this much worse than the best: twice the noise of calibration.
 TOLERANCE: Final = 0.10
@@ -217,8 +218,10 @@ def steadiest(
     planned = LoadedWeights(search.model, workers_of(replace(previous, standbys=())))
     present = _nodes(search, previous)
     left = loaded.kept_bytes(previous.stages, only=present)
-    if not left and any(shard.key in present for shard in previous.shards):
-        stay = min(stay, nearly)  # its devices have no worker to stay for
+    done = {site: [each for each in own if each.state is not WorkerState.LOADING] for site, own in workers.items()}
+    has_caches = LoadedWeights(search.model, done).kept_bytes(previous.stages, only=present)
+    if not has_caches and any(shard.key in present for shard in previous.shards):
+        stay = min(stay, nearly)  # its devices have no KV cache to stay for
 
     @cache
     def estimate(stages: tuple[Stage, ...]) -> Estimate:
