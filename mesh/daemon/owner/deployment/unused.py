@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import Final
 
 import trio
 
@@ -10,13 +11,15 @@ from mesh.daemon.jobs.peers import ClusterView, hosts_of
 from mesh.daemon.owner.deployment.deploy import release_at
 from mesh.daemon.owner.deployment.live_epoch import PING_DEADLINE_S
 from mesh.daemon.owner.deployment.readiness import reported
-from mesh.daemon.owner.planning.capacity import LOOK_S
 from mesh.daemon.owner.ring_state import RingSet, RingState, wire_epoch
 from mesh.wire.v1 import peer_pb2
 from topology.placement import is_confined, to_leave
 from topology.plan import Plan, Shard, Standby
 from topology.survival.losses import site_of
 from topology.workers import WorkerState
+
+#: How often a confined job looks for its workers at excluded sites.
+_LOOK_S: Final = 1.0
 
 
 async def release_strays(view: ClusterView, ring: RingState, plan: Plan) -> None:
@@ -42,7 +45,7 @@ async def end_excluded_workers(view: ClusterView, job: RingSet) -> None:
     Runs until cancelled, or returns if the constraints forbid no site.
     """
     while is_confined(job.wanted):
-        await trio.sleep(LOOK_S)
+        await trio.sleep(_LOOK_S)
         excluded = to_leave(hosts_of(view, job.id), view.recent(), job.wanted, view.trusts)
         for ring in job.rings if excluded and not job.ownership.dormant else ():
             request = peer_pb2.ReleaseRequest(job=ring.id, epoch=wire_epoch(ring), ends=True, all_rings=True)
