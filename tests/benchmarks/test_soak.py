@@ -158,7 +158,7 @@ def test_an_http_attempt_fails_unless_its_stream_ends_well(status, body, text, e
 
 def test_a_soak_that_broke_off_still_reports_what_its_clients_saw(capsys):
     seen = figures([answered(PYTHON, 0, 1, text="one too"), failed(PYTHON, 1, 121)], [strike(2)])
-    report(Outcome(seen, Census([], {}, {}, {}, {}), None, "no answer"))
+    report(Outcome(seen, Census([], {}, {}, {}, {}, {}), None, "no answer"))
     printed = capsys.readouterr().out
     assert all(words in printed for words in ("120.0 s", "refused", "got 'one too'", "broke off: no answer"))
 

@@ -115,3 +115,14 @@ def test_an_owner_that_is_killed_costs_no_healthy_worker(ring, change, step):
     assert len(job.generate(PROMPT, max_tokens=4, ignore_eos=True).token_ids) == 4
     assert healthy <= {*pids(fleet, "a"), *pids(fleet, "c")}
     assert len(loads := gates.loads()) == len(set(loads)) == len(HOSTS)
+
+
+def test_a_takeover_that_one_host_accepts_and_another_refuses_stops_no_ring(ring):
+    fleet, gates, job = ring
+    before, successor = (pids(fleet, "a"), pids(fleet, "b")), job.refresh().successors[0]
+    with gates.overloaded():
+        until(lambda: fleet.log(successor).count("owner is not lost, it answers b") >= 3)
+        assert "it answers a" not in fleet.log(successor)
+        assert len(job.generate(PROMPT, max_tokens=4, ignore_eos=True).token_ids) == 4
+    status = job.refresh()
+    assert (status.owner, status.epoch, pids(fleet, "a"), pids(fleet, "b")) == ("owner", 1, *before)

@@ -384,7 +384,12 @@ def test_a_site_that_stands_still_costs_no_token_and_does_no_harm_when_it_return
     assert job.generate(PROMPT, max_tokens=TOKENS, **SAMPLED).token_ids == said
     wait_converged(fleet, "a", CONVERGE_TIMEOUT_S)
     eventually(lambda: member(mesh3.client, site) == "alive", what="the return of the site")
-    eventually(lambda: not workers(fleet.pid(site)), what="the end of the workers nobody listens to")
+
+    def has_only_idle_workers():
+        (row,) = (row for row in mesh3.client.status()["sites"] if row["site"] == site)
+        return len(row["idle_workers"]) == len(workers(fleet.pid(site))) == 1
+
+    eventually(has_only_idle_workers, what="the idleness of the worker that nobody listens to")
     assert job.generate(PROMPT, max_tokens=SOON, **SAMPLED).token_ids == said[:SOON]
     assert job.refresh().epoch == epoch
     fleet.check()

@@ -49,7 +49,8 @@ def test_each_site_that_belongs_has_one_line(presence, capsys, terminal):
     presence.note("left", "ada")
     links = [Link("kim", "hub", 0.012), Link("hub", "zoe", 0.02), Link("kim", "zoe", 0.0, reachable=False, via="hub")]
     snapshot = Snapshot(tuple(Site(name, "", (CPU, GPU)) for name in SITES), tuple(links))
-    rows = presence.rows(SimpleNamespace(site="kim", recent=lambda: snapshot, annotated=lambda found: found))
+    view = SimpleNamespace(site="kim", recent=lambda: snapshot, annotated=lambda found: found, workers=lambda site: ())
+    rows = presence.rows(view)
     job = {"job": "0123456789ab", "name": "pet", "condition": "ready", "context": 4096, "measured_tokens_per_s": 7.25}
     status = {"site": "kim", "sites": rows, "problems": [], "http": "http://127.0.0.1:7780"}
     show_overview({**status, "served": [{**job, "note": ""}]})

@@ -220,7 +220,7 @@ async def test_a_successor_goes_on_with_job_and_requests_of_a_lost_owner(tmp_pat
         await taken.wait_ready()
         assert trio.current_time() - lost_at < 1.0
         assert taken.epoch == (job.counter + 1, heir) and taken.plan.stages == job.plan.stages
-        assert {site for site in "bc" if world.peers[site].inherited} == set(job.plan.sites)
+        assert {site for site in "bc" if world.peers[site].votes} == set(job.plan.sites)
         # The request went on before its client came.
         await trio.sleep(1)
         assert len(world.registries[heir].requests.get("request-1").tokens) > 25
@@ -283,16 +283,16 @@ async def test_a_silent_owner_is_succeeded_once_the_peers_of_its_workers_hear_it
         await trio.sleep(
             EARLIER_S + 3
         )  # the first successor cannot tell where it alone has workers, and the next waits
-        assert all(world.peers[site].inherited for site in job.plan.sites)
+        assert all(world.peers[site].votes for site in job.plan.sites)
 
 
 async def test_an_owner_whose_machine_vanished_is_succeeded_within_seconds(tmp_path, autojump_clock):
     async with three_sites(tmp_path, stages=2) as (world, job):
         await trio.sleep(30)  # it says once a second that it is there
-        assert not any(world.peers[site].inherited for site in job.plan.sites)
+        assert not any(world.peers[site].votes for site in job.plan.sites)
         world.vanished.add("a")
         await trio.sleep(2 * SILENT_S)
-        assert all(world.peers[site].inherited for site in job.plan.sites)
+        assert all(world.peers[site].votes for site in job.plan.sites)
         assert job.id in world.registries[job.successors.sites[0]]  # although gossip still has what "a" published
 
 
@@ -304,7 +304,7 @@ async def test_a_successor_that_stood_still_itself_asks_the_owner_before_it_take
         world.vanished.clear()
         world.registries["a"].cancel(ADA, job.id)
         await trio.sleep(20)
-        assert not any(peer.inherited for peer in world.peers.values())
+        assert not any(peer.votes for peer in world.peers.values())
         assert [site for site, registry in world.registries.items() if job.id in registry] == ["a"]
 
 
@@ -602,7 +602,7 @@ async def test_an_owner_that_hashes_for_long_is_not_taken_for_lost(tmp_path, aut
         assert not job.successors.in_sync(job.counter)
         await trio.sleep(10)
         assert job.successors.in_sync(job.counter) == job.successors.sites
-        assert not any(peer.inherited for peer in world.peers.values()) and "has stopped" not in caplog.text
+        assert not any(peer.votes for peer in world.peers.values()) and "has stopped" not in caplog.text
 
 
 async def test_a_job_survives_its_owner_leaving_right_after_ready(tmp_path, autojump_clock, monkeypatch):
@@ -636,5 +636,5 @@ async def test_a_site_that_refuses_a_successors_release_does_not_block_the_takeo
         world.peers[old].loyal, world.left_out = True, {old: "both versions"}
         world.lose("a")
         await trio.sleep(10)
-        assert (job.id, successor) in world.peers[successor].inherited
+        assert (job.id, successor) in world.peers[successor].votes
         assert world.registries[successor].get(job.id).job.owner == successor

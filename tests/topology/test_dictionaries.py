@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.topology.ggml_shards import MODEL, near, peer
 from topology import Constraints, constraints, dictionaries, model, partition, plan, snapshot
+from topology.workers import Worker
 
 
 def test_documents_have_the_declared_keys_and_types_before_and_after_json():
@@ -35,7 +36,9 @@ def test_the_reasons_in_a_document_print_one_a_line():
 @pytest.mark.parametrize("module", [constraints, model, plan, snapshot])
 def test_every_field_has_a_declared_key(module):
     kinds = {kind for kind in vars(module).values() if isinstance(kind, type) and is_dataclass(kind)}
+    kinds.discard(Worker)  # documents leave the inventory out
     assert kinds
     for kind in kinds:
         declared = getattr(dictionaries, f"{kind.__name__}Dict")
-        assert {field.name for field in fields(kind)} <= declared.__annotations__.keys(), kind
+        left_out = {"workers"} if kind is snapshot.Site else set()
+        assert {field.name for field in fields(kind)} - left_out <= declared.__annotations__.keys(), kind

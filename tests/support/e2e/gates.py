@@ -9,6 +9,7 @@ import importlib.machinery
 import os
 import sys
 import time
+from contextlib import contextmanager
 from pathlib import Path
 
 HERE = Path(__file__).parent
@@ -31,6 +32,13 @@ class Gates:
 
     def open(self, step):
         (self._folder / f"{step}.held").unlink()
+
+    @contextmanager
+    def overloaded(self):
+        """During the block no successor gets a record, and site "a" gets no answer from an owner."""
+        (flag := self._folder / "overloaded").touch()
+        yield
+        flag.unlink()
 
     def loads(self):
         """The id of the process of each load so far."""
@@ -77,7 +85,38 @@ def _gate_loads(module):
     module.GgmlStage.load = staticmethod(load)
 
 
+def _is_overloaded():
+    return (HERE / "overloaded").exists()
+
+
+def _delay_records(module):
+    import trio
+
+    usual = module.JobReplicator.stream_record
+
+    async def stream_record(self, request, site, send):
+        async def late(record):
+            while _is_overloaded():
+                await trio.sleep(POLL_S)
+            await send(record)
+
+        await usual(self, request, site, late)
+
+    module.JobReplicator.stream_record = stream_record
+
+
+def _miss_owner(module):
+    usual = module.MeshView.owns
+
+    async def owns(self, site, job):
+        return not (self.site == "a" and _is_overloaded()) and await usual(self, site, job)
+
+    module.MeshView.owns = owns
+
+
 _PATCHES = {
+    "mesh.daemon.owner.succession.replication": _delay_records,
+    "mesh.daemon.network.view": _miss_owner,
     "mesh.worker.backends.ggml.stage": _gate_loads,
     "mesh.daemon.host.service": lambda module: _gate(module.PeerService, "_fetch", before="fetching"),
     "mesh.daemon.owner.deployment.standbys": lambda module: _gate(module.Standbys, "catch_up", before="catching up"),

@@ -74,7 +74,7 @@ class FakePeer:
         self.started: list[peer_pb2.StartRequest] = []
         self.stopped: list[str] = []
         self.displaced: list[tuple[str, str, int]] = []
-        self.inherited: list[tuple[str, str]] = []
+        self.votes: list[tuple[str, str]] = []
         #: It still hears the owner whose place another site wants to take.
         self.loyal = False
         #: It has released what it ran of the job.
@@ -168,13 +168,13 @@ class FakePeer:
             if ring == request.job and device not in request.keep:
                 del self.workers[ring, device]
 
-    async def inherit(self, request):
+    async def pre_vote(self, request):
         await self._answer()
         if self.loyal:
             raise RequestError("the owner is not lost")
         if self.vacant:
             raise JobNotFound("no worker")
-        self.inherited.append((request.job, request.epoch.owner))
+        self.votes.append((request.job, request.epoch.owner))
 
     async def displace(self, request):
         await self._answer()
