@@ -113,6 +113,15 @@ async def test_its_memory_goes_at_once_to(autojump_clock, job):
         assert len(pool.released) == 1
 
 
+@pytest.mark.parametrize(("loading", "ends"), [({"cpu0", "cpu1"}, True), ({"cpu0"}, False), ({"cpu1"}, False)])
+async def test_it_stops_loading_only_while_a_ring_needs_the_disk(autojump_clock, loading, ends):
+    async with released() as (service, pool):
+        pool.is_loading = lambda job, device: device in loading
+        await service.prepare(prepare(JOB, 3, device="cpu1"), unheard)
+        await trio.sleep(LEASE_S / 2)
+        assert [device for _, device in pool.released] == ["cpu0"] * ends
+
+
 async def test_it_gives_way_on_a_device_with_too_many_workers(autojump_clock, monkeypatch):
     monkeypatch.setattr(worker_cache, "MAX_WORKERS", 1)
     async with released() as (service, pool):

@@ -8,7 +8,8 @@ An *idle* worker keeps its weights and KV caches. Its memory is published as fre
 3. A ring that starts a worker takes the idle one of its job that has the most of the layers on that device. The worker
    keeps its KV caches if they are from the same ring's past.
 4. An idle worker ends after five minutes without a release of its ring. It ends sooner if its memory is needed, if its
-   job has ended, or if the site is paused or drained.
+   job has ended, or if the site is paused or drained. One that still loads ends when a ring's worker loads at the
+   site, because the two share the disk.
 5. A training's worker is never idle. Nor is one on a device that only one process can open.
 
 Example: a ring loses site a, and goes on at b. The worker at a becomes idle (rule 2). Site a returns, the ring moves
@@ -139,6 +140,8 @@ class WorkerCache:
         # A job has no owner for a moment while it changes hands.
         is_wanted = now - job.orphaned_at <= IDLE_S and now - max(job.wanted_at, job.orphaned_at) <= self.lease_s
         kept = frozenset(slot for slot in job.reserved_bytes if is_wanted and self._may_idle(job, slot))
+        if job.is_idle and any(self._loading(other) for other in self._load.jobs if not other.is_idle):
+            kept -= self._loading(job)
         if kept and not job.is_idle:
             logger.info("job %s: no owner listens, so each of its workers here is idle", job.id)
             job.is_idle = True
@@ -146,6 +149,9 @@ class WorkerCache:
         self._suspend_released()
         if not kept or kept != job.reserved_bytes.keys():
             await self._supervisor.end_job(job, kept)
+
+    def _loading(self, job: HostedJob) -> set[str]:
+        return {slot for slot in job.reserved_bytes if self._pool.is_loading(job.name, slot)}
 
     def _may_idle(self, job: HostedJob, slot: str) -> bool:
         shared = {local.device.name for local in self._load.devices if not local.device.exclusive}
