@@ -107,6 +107,26 @@ def test_a_ring_leaves_a_lost_relay_before_its_connections_time_out():
     assert (seen.jobs[0].relays, seen.jobs[-1].relays) == (("r",), ("o",)) and longest_pause_s(seen) < 10
 
 
+def test_a_waiting_ring_plans_again_as_soon_as_its_sites_have_another_relay():
+    home = {"devices": ["RTX 4090"], "line": {"down": "300 Mbit/s", "up": "40 Mbit/s"}}
+    sites = [
+        {"name": "anna", "location": "eu-central-1", **home},
+        {"name": "ben", "location": "eu-west-3", **home},
+        {"name": "vps1", "location": "eu-central-1"},
+        {"name": "vps2", "location": "eu-west-1"},
+    ]
+    document = {
+        "duration": "40 s",
+        "sites": sites,
+        "links": [{"from": "anna", "to": "ben", "reachable": False}],
+        "jobs": [{"model": LARGE, "owner": "anna"}],
+        "load": [{"requests": "6/min", "prompt_tokens": 500, "answer_tokens": 20}],
+        "faults": [{"at": "20 s", "lose": "vps1"}],
+    }
+    seen = simulate(build_scenario(document))
+    assert seen.jobs[-1].relays == ("vps2",) and longest_pause_s(seen) < 8
+
+
 def test_a_dead_device_does_not_interrupt_the_transfer_to_its_replacement(caplog):
     # The transfer ends within `REFUSED_S`, after which the device would rightly get another try.
     devices, slow = {"a": ["2 x RTX 3090"], "b": ["2 x RTX 3090"]}, {name: {"line": "1.5 Gbit/s"} for name in "ab"}

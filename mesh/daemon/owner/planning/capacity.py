@@ -22,7 +22,7 @@ from mesh.daemon.owner.ranking import may_rent_to_restore
 from mesh.daemon.owner.ring_state import RingState
 from mesh.errors import MeshError, PlanError, WorkerError, is_without_source
 from topology import Plan, TopologyError
-from topology.snapshot import Pair, Snapshot
+from topology.snapshot import Snapshot
 from topology.units import format_bytes
 
 logger = logging.getLogger(__name__)
@@ -68,7 +68,7 @@ class Shortage:
         #: Since when the job's requests have depended on this wait.
         self._uncovered_at = 0.0
         self._seen: Mapping[str, int] = {}
-        self._seen_paths: set[Pair] = set()
+        self._seen_paths: set[tuple[str, str, str]] = set()
         self._lost_s: dict[str, float] = {}
         self._paths_until_s = math.inf
 
@@ -229,8 +229,9 @@ async def answering(view: ClusterView, sites: Iterable[str]) -> set[str]:
     return back
 
 
-def _paths(snapshot: Snapshot) -> set[Pair]:
-    return {(link.source, link.target) for link in snapshot.links if link.reachable or link.via}
+def _paths(snapshot: Snapshot) -> set[tuple[str, str, str]]:
+    """The source, target and relay of each path. A link names a lost relay until it has another."""
+    return {(link.source, link.target, link.via) for link in snapshot.links if link.reachable or link.via}
 
 
 def _wakeable(sleepers: Iterable[Sleeper]) -> set[str]:
