@@ -381,6 +381,8 @@ class ControlPlane:
             directory=self.directory,
             read_training=read_submission,
             stored=self.keeper.flush,
+            accountant=self.peer.accountant,
+            has_identity=s.cluster is not None,
             logs=logs,
             events=events,
         )

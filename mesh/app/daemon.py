@@ -37,6 +37,7 @@ from mesh.daemon.host.prefixes import SitePrefixes
 from mesh.daemon.host.speed_test import timed_ratio
 from mesh.daemon.host.supervisor import cleared
 from mesh.daemon.http.middleware import AuthMiddleware
+from mesh.daemon.http.monitoring.traces import tracer
 from mesh.daemon.jobs.appointments import Appointments
 from mesh.daemon.network.relaying import keep_detours
 from mesh.daemon.owner.restart.store import JobFolder
@@ -110,7 +111,8 @@ async def open_peer(
             services.append((identity_pb2_grpc.add_IdentityServicer_to_server, identities))
         services.append((sharing_pb2_grpc.add_SharingServicer_to_server, sharing))
         credentials = None if base.cluster is None else base.cluster.server_credentials
-        server = GrpcServer(services, AuthInterceptor(Bridge(), guard, Slots(), open_calls), base.address, credentials)
+        interceptor = AuthInterceptor(Bridge(), guard, Slots(), open_calls, control.peer.accountant)
+        server = GrpcServer(services, interceptor, base.address, credentials)
         await server.start()
         try:
             if base.switch is not None:
@@ -127,7 +129,7 @@ async def open_peer(
                 _run_identity(config, base.cluster, base, control, open_calls)
                 await start_lan_services(config, base)
             if config.http != OFF:
-                auth = AuthMiddleware(guard, Slots(), open_calls)
+                auth = AuthMiddleware(guard, Slots(), open_calls, control.peer.accountant, tracer(config.site))
                 service = control.client_service(base.log.read, events.read)
                 control.peer.http = await open_http(
                     config, base, control, documents, auth, service=service, sharing=sharing, identities=identities

@@ -19,7 +19,6 @@ from mesh.daemon.http.anthropic import Anthropic
 from mesh.daemon.http.app import app_of, build_app
 from mesh.daemon.http.endpoints import ApiHandlers
 from mesh.daemon.http.middleware import AuthMiddleware
-from mesh.daemon.http.monitoring.traces import tracer
 from mesh.daemon.http.ollama import Ollama
 from mesh.daemon.http.openai import OpenAI
 from mesh.daemon.http.pooling import PoolingApi
@@ -79,7 +78,7 @@ async def open_http(
     async def modelfile_of(model: str, caller: Caller, job: str) -> Modelfile | None:
         return await directory.modelfiles.of(model, user_of(caller, config.site), job)
 
-    common = jobs, control.helpers.read, on_demand, tracer(config.site)
+    common = jobs, control.helpers.read, on_demand
     apis: list[ApiHandlers] = [
         api(*common, route_of=service.route, modelfile_of=modelfile_of) for api in (OpenAI, Anthropic, PoolingApi)
     ]

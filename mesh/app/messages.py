@@ -2,26 +2,35 @@
 
 from __future__ import annotations
 
+import heapq
 import logging
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from itertools import islice, takewhile
 from threading import Lock
 from typing import Any, Final
 
 import trio
 
-from mesh.common.logs import document
+from mesh.common.logs import REQUEST_LOG, document
 
 #: The capacity of a buffer, in messages of some hundred bytes each.
 KEPT: Final = 2000
 
+#: A message with its number.
+_Entry = tuple[int, dict[str, Any]]
+
 
 class MessageLog:
-    """A ring buffer of recent messages that readers can follow. Create it in trio; any thread may add."""
+    """Ring buffers of recent messages that readers can follow. Create it in trio; any thread may add.
+
+    The lines of requests have a buffer of their own, so that those of a busy peer push no other message out.
+    """
 
     def __init__(self) -> None:
-        self._messages: deque[dict[str, Any]] = deque(maxlen=KEPT)
+        self._messages: deque[_Entry] = deque(maxlen=KEPT)
+        self._requests: deque[_Entry] = deque(maxlen=KEPT)
         self._count = 0
         self._adding = Lock()
         self._more = trio.Event()
@@ -30,7 +39,8 @@ class MessageLog:
     def add(self, message: dict[str, Any]) -> None:
         """Append a JSON-serialisable message, and wake the followers."""
         with self._adding:
-            self._messages.append(message)
+            buffer = self._requests if message.get("from") == REQUEST_LOG else self._messages
+            buffer.append((self._count, message))
             self._count += 1
         with suppress(trio.RunFinishedError):
             self._token.run_sync_soon(self._wake, idempotent=True)
@@ -40,19 +50,32 @@ class MessageLog:
         more.set()
 
     async def read(self, last: int, *, follow: bool) -> AsyncGenerator[dict[str, Any]]:
-        """Yield the `last` most recent messages, oldest first. With `follow`, then yield every new one, without end."""
-        wanted = last
+        """Yield `last` recent messages, oldest first. With `follow`, then yield every new one, without end.
+
+        The lines of requests take the place of at most half of the `last` other messages.
+        """
+        more = self._more
+        with self._adding:
+            seen, found = self._count, self._latest(max(0, last))
         while True:
-            more = self._more
-            with self._adding:
-                seen, found = self._count, list(self._messages)[-wanted:] if wanted > 0 else []
-            for each in found:
+            for _, each in found:
                 yield each
             if not follow:
                 return
             if self._count == seen:
                 await more.wait()
-            wanted = self._count - seen
+            more = self._more
+            with self._adding:
+                seen, found = self._count, self._since(seen)
+
+    def _latest(self, count: int) -> list[_Entry]:
+        reserved = min(len(self._messages), (count + 1) // 2)
+        requests = islice(reversed(self._requests), count - reserved)
+        return list(islice(heapq.merge(reversed(self._messages), requests, reverse=True), count))[::-1]
+
+    def _since(self, number: int) -> list[_Entry]:
+        newest_first = heapq.merge(reversed(self._messages), reversed(self._requests), reverse=True)
+        return list(takewhile(lambda entry: entry[0] >= number, newest_first))[::-1]
 
 
 class _Handler(logging.Handler):

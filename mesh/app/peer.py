@@ -13,6 +13,8 @@ import trio
 
 from mesh.common import codec
 from mesh.config import PeerConfig
+from mesh.daemon.accounting.accountant import Accountant
+from mesh.daemon.accounting.totals import ModelTotals
 from mesh.daemon.host.service import PeerService
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.host.worker_cache import IDLE_S
@@ -103,6 +105,7 @@ class Peer:
         self._on_battery = False
         self._gossip = gossip
         self._registry = registry
+        self.accountant = Accountant(config.site, self._model_of)
         self._view = view
         self._service = service
         self._state = "serving"
@@ -540,8 +543,18 @@ class Peer:
         return self._registry.metrics.request_recoveries
 
     def served(self) -> Mapping[str, RequestTotals]:
-        """The request totals of this peer's jobs, by model."""
+        """The load of this peer's jobs, by model."""
         return self._registry.metrics.served
+
+    def accounted(self) -> Mapping[str, ModelTotals]:
+        """The totals of the requests that have entered at this peer, by model."""
+        return self.accountant.totals
+
+    def _model_of(self, job: str) -> str:
+        if job in self._registry:
+            return self._registry.get(job).job.model_name
+        published = self.elsewhere().get(job)
+        return "" if published is None else published[1].model
 
     def gossip_refused_total(self) -> Mapping[str, int]:
         """Counts of the gossip input that was rejected, by kind."""

@@ -30,7 +30,7 @@ class SharingServicer:
         )
         #: None at a peer that has no identity or serves no HTTP.
         self.guests: GuestPort | None = None
-        control.any_job.on_usage = self.usage.count
+        control.peer.accountant.on_usage = self.usage.count
         control.peer.on_leave = self.usage.publish
 
     async def Lend(self, request: pb.LendRequest, context: CallContext) -> Document:

@@ -20,6 +20,8 @@ from mesh.redaction import redacted, secrets_in
 #: Environment variables that each of the peer's processes reads: see `logs` and `site` in `mesh.config`.
 STYLE, SITE = "MESH_LOGS", "MESH_SITE"
 LEVELS = ("debug", "info", "warning", "error")
+#: The logger that has one line for each request.
+REQUEST_LOG = "mesh.requests"
 _RELAYED = "for the log: "
 #: A request's name is `JOB.ID`, or its id alone.
 _JOB = re.compile(r"\b(?:job|request) ([0-9a-f]{12})\b")
@@ -50,7 +52,10 @@ class JsonLine(logging.Formatter):
 
 
 def document(record: logging.LogRecord) -> dict[str, Any]:
-    """Convert a log record to a dict: time, level, site, module, text, and any job, epoch and request in the text."""
+    """Convert a log record to a dict: time, level, site, module, text, and any job, epoch and request in the text.
+
+    A record with the attribute `about` states those itself, because a client has chosen parts of its text.
+    """
     text = _without_secrets(one_line(record.getMessage())[: 2 * MAX_CHARACTERS])[:MAX_CHARACTERS]
     found: dict[str, Any] = {
         "at": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
@@ -59,14 +64,23 @@ def document(record: logging.LogRecord) -> dict[str, Any]:
         "from": record.name,
         "text": text,
     }
+    if about := getattr(record, "about", None):
+        found |= {key: _without_secrets(value) for key, value in about.items()}
+    else:
+        found |= _named_in(text)
+    if record.exc_info:
+        found["trace"] = _without_secrets(logging.Formatter().formatException(record.exc_info))
+    return found
+
+
+def _named_in(text: str) -> dict[str, Any]:
+    found: dict[str, Any] = {}
     if job := _JOB.search(text):
         found["job"] = job[1]
     if epoch := _EPOCH.search(text):
         found["epoch"] = int(epoch[1])
     if request := _REQUEST.search(text):
         found["request"] = request[1]
-    if record.exc_info:
-        found["trace"] = _without_secrets(logging.Formatter().formatException(record.exc_info))
     return found
 
 

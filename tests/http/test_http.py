@@ -13,7 +13,6 @@ from functools import partial
 from pathlib import Path
 
 import httpx
-import msgpack
 import pytest
 import trio
 import trio.testing
@@ -30,6 +29,8 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
 from mesh.cli import main
+from mesh.daemon.accounting.record import RequestRecord
+from mesh.daemon.accounting.totals import ModelTotals
 from mesh.daemon.http import server
 from mesh.daemon.http.app import build_app
 from mesh.daemon.http.connection import HttpConnection, WriteBatcher
@@ -38,12 +39,12 @@ from mesh.daemon.http.server import serve
 from mesh.daemon.http.tls import Certificate
 from mesh.daemon.network.health import Problem
 from mesh.daemon.owner.requests.counters import RequestTotals
-from mesh.daemon.owner.requests.timeline import Timeline
 from mesh.errors import AddressInUse, ConfigError
 from mesh.identity.authority.authority import Authority
 from mesh.identity.certificate import tls_name
 from mesh.protocol.observed import Observed, SeenRing
 from mesh.protocol.survival import Survival
+from mesh.wire.v1.mesh_pb2 import GenerateEvent, GenerateRequest
 from tests.support.fuzzing import rounds, spoilt
 from topology.workers import Worker, WorkerState
 
@@ -109,14 +110,18 @@ class Daemon:
         return {"identity": 2}
 
     def served(self):
-        served, timeline = RequestTotals(running=2, tokens=9), Timeline(started=10.0, first=13.0, queued_s=1.0)
-        for counted in ({"cached": 8}, {"drafted": 4, "accepted": 3}, {"drafted": 2, "accepted": 2}):
-            timeline.add(msgpack.packb({"links": [], **counted}))
+        return {"tiny": RequestTotals(running=2)}
+
+    def accounted(self):
+        totals, timings = ModelTotals(), '{"cached": 8, "drafts": 2, "drafted": 6, "accepted": 5}'
         for _ in range(3):
-            served.finish("stop", 10, timeline, 17.0)
-        for seconds in (0.02, 0.3, 900.0):
-            served.first_token.add(seconds)
-        return {"tiny": served}
+            record = RequestRecord("r", 10.0, lambda job: ("tiny", totals))
+            (choice,) = record.begin([GenerateRequest()])
+            choice.add(GenerateEvent(prompt_tokens=10), 11.0)
+            choice.add(GenerateEvent(token_ids=[1]), 13.0)
+            choice.add(GenerateEvent(token_ids=[2], finish_reason="stop", timings_json=timings), 17.0)
+            record.end(17.5)
+        return {"tiny": totals}
 
     def gossip_refused_total(self):
         return {"forged": 3, "replayed": 0}
@@ -150,6 +155,7 @@ async def test_served_models_have_the_metrics_of_vllm_on_request() -> None:
     async with _client(Daemon()) as client:
         samples = _samples((await client.get("/metrics?names=vllm")).text)
         own = _samples((await client.get("/metrics")).text)
+    assert own.pop(("isthmus_requests_total", "stop")) == 3
     assert {("vllm:" + name[8:], of): value for (name, of), value in own.items() if of == "tiny"} == {
         (name, of): value for (name, of), value in samples.items() if of == "tiny"
     }
@@ -157,7 +163,7 @@ async def test_served_models_have_the_metrics_of_vllm_on_request() -> None:
     assert samples["vllm:prompt_tokens_total", "tiny"] == 30
     assert samples["vllm:request_success_total", "stop"] == 3
     assert samples["vllm:time_to_first_token_seconds_count", "tiny"] == 3
-    assert samples["vllm:time_to_first_token_seconds_sum", "tiny"] == pytest.approx(900.32)
+    assert samples["vllm:time_to_first_token_seconds_sum", "tiny"] == 9
     each = {
         "request_queue_time_seconds_sum": 1,
         "request_prefill_time_seconds_sum": 2,

@@ -29,7 +29,7 @@ def logs(
 ) -> None:
     """Show the log of a peer.
 
-    A peer keeps its last 2,000 messages.
+    A peer keeps its last 2,000 messages, and beside them the lines of its last 2,000 requests.
 
     Example: mesh logs --last 20 --follow
     """

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import secrets
 from dataclasses import dataclass, field
+from itertools import batched
 from typing import Any
 
 from mesh.daemon.http.choice import ChoiceState, Piece
@@ -36,6 +37,11 @@ class OpenAIResponse:
     tool_types: dict[str, str] = field(default_factory=dict)
     #: The choices whose role was sent. openai's client would join a second one to it.
     _introduced: set[int] = field(default_factory=set)
+
+    @property
+    def completion_id(self) -> str:
+        """The id that the client sees."""
+        return f"{'chatcmpl' if self.chat else 'cmpl'}-{self.id}"
 
     @property
     def framing(self) -> Framing:
@@ -129,10 +135,14 @@ class OpenAIResponse:
     def usage(self) -> dict[str, Any]:
         """Token counts over all prompts and choices. Draft tokens are reported as OpenAI's prediction tokens.
 
-        A prompt is counted once for all of its choices, with the cached tokens of its first choice.
+        A prompt is counted once for all of its choices, with the fewest cached tokens among them: whichever choice
+        comes first computes the prompt, and the others find it in the cache.
         """
         first = self.choices[:: self.answers]
         prompts, tokens = sum(each.prompt_tokens for each in first), sum(each.tokens for each in self.choices)
+        cached = (
+            min(each.counted("cached") for each in same) for same in batched(self.choices, self.answers, strict=False)
+        )
         drafted, accepted = (sum(each.counted(name) for each in self.choices) for name in ("drafted", "accepted"))
         details = {"accepted_prediction_tokens": accepted, "rejected_prediction_tokens": drafted - accepted}
         details = details if drafted else {}
@@ -142,13 +152,13 @@ class OpenAIResponse:
             "prompt_tokens": prompts,
             "completion_tokens": tokens,
             "total_tokens": prompts + tokens,
-            "prompt_tokens_details": {"cached_tokens": sum(each.counted("cached") for each in first)},
+            "prompt_tokens_details": {"cached_tokens": sum(cached)},
             **({"completion_tokens_details": details} if details else {}),
         }
 
     def _head(self, kind: str) -> dict[str, Any]:
-        prefix, kind = ("chatcmpl", kind) if self.chat else ("cmpl", "text_completion")
-        return {"id": f"{prefix}-{self.id}", "object": kind, "created": self.created_s, "model": self.model}
+        kind = kind if self.chat else "text_completion"
+        return {"id": self.completion_id, "object": kind, "created": self.created_s, "model": self.model}
 
 
 def chat_logprobs(choice: ChoiceState) -> list[dict[str, Any]]:

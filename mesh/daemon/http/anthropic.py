@@ -77,6 +77,11 @@ class AnthropicMessage:
     _has_started: bool = False
 
     @property
+    def completion_id(self) -> str:
+        """The id that the client sees."""
+        return self.id
+
+    @property
     def framing(self) -> Framing:
         """Server-sent events, with pings and after a long silence a delta that changes nothing as keep-alives."""
         ping = server_sent({"type": "ping"}, "")

@@ -20,7 +20,9 @@ from starlette.routing import BaseRoute, Route
 
 from mesh.daemon.http.cors import LoopbackCors
 from mesh.daemon.http.description import describe
+from mesh.daemon.http.middleware import id_of
 from mesh.daemon.http.monitoring.metrics import Observer, build_registry
+from mesh.daemon.http.writer import REQUEST_ID
 
 _OPENMETRICS = "application/openmetrics-text"
 #: Nobody can register a name below these. Docker and Podman call their host `host.*.internal`.
@@ -88,4 +90,4 @@ async def _refused(request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
     message = f"{request.method} {request.url.path:.200}: {error.detail}"
     document = {"message": message, "type": "invalid_request_error", "param": None, "code": None}
-    return JSONResponse({"error": document}, error.status_code, error.headers)
+    return JSONResponse({"error": document}, error.status_code, {**(error.headers or {}), REQUEST_ID: id_of(request)})

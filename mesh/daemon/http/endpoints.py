@@ -19,7 +19,6 @@ from mesh.common.concurrency import run_all
 from mesh.daemon.http.choice import ChoiceState, Piece
 from mesh.daemon.http.events import LAST_EVENT_ID, Event, EventIds, Framing
 from mesh.daemon.http.middleware import AuthenticatedRequest, AuthMiddleware
-from mesh.daemon.http.monitoring.traces import traced
 from mesh.daemon.http.tool_calls import ToolCalls
 from mesh.daemon.trust.guard import Caller
 from mesh.errors import UNLOADED, JobCancelled, MeshError, NotAllowed, PlanError, RequestError
@@ -33,8 +32,6 @@ from mesh.sampling import SamplingParams
 from mesh.wire.v1 import mesh_pb2
 
 if TYPE_CHECKING:
-    from opentelemetry.trace import Tracer
-
     from mesh.frontend.calls import ParsedBody
 
 _log = logging.getLogger(__name__)
@@ -100,6 +97,8 @@ class ApiResponse(Protocol):
     choices: list[ChoiceState]
 
     @property
+    def completion_id(self) -> str: ...
+    @property
     def framing(self) -> Framing: ...
     def whole(self) -> Event: ...
     def first(self, index: int) -> list[Event]: ...
@@ -153,7 +152,7 @@ class ApiHandlers:
     """The base class of each API's handlers.
 
     `read` parses bodies in a helper process, because the client chooses their size. `startable` starts models on
-    demand. `tracer` exports a trace of each generation. Without `route_of`, only listed names are known.
+    demand. Without `route_of`, only listed names are known.
     """
 
     def __init__(
@@ -161,7 +160,6 @@ class ApiHandlers:
         jobs: Jobs,
         read: Read,
         startable: Startable | None = None,
-        tracer: Tracer | None = None,
         *,
         route_of: RouteOf | None = None,
         modelfile_of: ModelfileOf | None = None,
@@ -170,7 +168,6 @@ class ApiHandlers:
         self._route_of = route_of
         self._jobs = jobs
         self._startable = startable
-        self._tracer = tracer
         self._read = read
         self._since_s = int(time.time())
         self._logged: set[str] = set()
@@ -205,12 +202,14 @@ class ApiHandlers:
     async def _with_job(
         self, kind: str, call: AuthenticatedRequest, body: ParsedBody, *, computes: bool = True
     ) -> RoutedRequest:
+        call.record.model = body["model"]
         if body["stream"] and body["requests"]:
             _event_ids(call, body)  # a wrong id is refused before a model is loaded for it
         route = await self._settled(body["model"], call.caller)
         expected = await self._expected(kind, call, body) if computes and not route.jobs else []
         with _naming_prompt(kind):
             job, adapter = await self._find(body["model"], route, call, expected)
+        call.record.set_job(job.job)
         if self._startable is not None and (keep_alive_s := body.get("keep_alive_s")) is not None:
             self._startable.keep(job.job, call.caller, keep_alive_s)
         model = job.job if adapter or not body["model"] else body["model"]
@@ -312,7 +311,7 @@ class ApiHandlers:
         chat, tools = requests[0].HasField("chat"), body["tools"]
         echoes = await self._echoes(call, requests) if body["echo"] else [""] * len(requests)
         single = requests[0].text_options.single_call
-        response.model = routed.model
+        response.model, call.record.completion = routed.model, response.completion_id
         response.choices = [
             ChoiceState(
                 ToolCalls(tools) if tools else None, ReasoningParser() if chat else None, text=echo, single_call=single
@@ -388,16 +387,14 @@ class ApiHandlers:
         `on_event` gets each event with the index of its request. The first error cancels the other requests, and is
         raised.
         """
+        records = call.record.begin(routed.requests, routed.body["choices_per_prompt"])
         if routed.job.lacking and LAST_EVENT_ID not in call.request.headers:
             await self._wait_for_return(routed, call)
 
         async def serve(index: int, request: mesh_pb2.GenerateRequest) -> None:
-            events = self._loading_again(routed, request, call)
-            if self._tracer is not None and not request.HasField("inputs"):
-                operation, headers = "chat" if request.HasField("chat") else "text_completion", call.request.headers
-                events = traced(events, self._tracer, operation=operation, model=routed.model, headers=headers)
-            async with aclosing(events):
+            async with aclosing(self._loading_again(routed, request, call)) as events:
                 async for event in events:
+                    records[index].add(event, trio.current_time())
                     await on_event(index, _adjusted(event, routed))
 
         with _naming_prompt(routed.kind):
@@ -445,6 +442,7 @@ class ApiHandlers:
                     await trio.sleep(POLL_S)
             route = await self._settled(routed.model, call.caller)
             request.job = (await self._find(routed.model, route, call, [request]))[0].job
+            call.record.set_job(request.job)
             if (keep_alive_s := routed.body.get("keep_alive_s")) is not None:
                 self._startable.keep(request.job, call.caller, keep_alive_s)
 

@@ -10,7 +10,8 @@ from __future__ import annotations
 import ipaddress
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from typing import NamedTuple
+from contextlib import suppress
+from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import urlsplit
 
 import trio
@@ -18,11 +19,15 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
+from mesh.daemon.accounting.accountant import GENERATE, Accountant
+from mesh.daemon.accounting.lines import request_id
+from mesh.daemon.accounting.record import RequestRecord
 from mesh.daemon.http.errors import BodyLate, BodyTooLarge, Describe, described
 from mesh.daemon.http.events import LAST_EVENT_ID, response_id_of
 from mesh.daemon.http.late_errors import LateErrors
+from mesh.daemon.http.monitoring.traces import export
 from mesh.daemon.http.server import HTTP_CLIENT, HttpClient
-from mesh.daemon.http.writer import ResponseWriter
+from mesh.daemon.http.writer import REQUEST_ID, ResponseWriter
 from mesh.daemon.services.open_calls import OpenCalls
 from mesh.daemon.services.slots import Slots
 from mesh.daemon.trust.guard import Caller, Guard, check
@@ -31,6 +36,9 @@ from mesh.identity.users.access import BEARER, KEY_PREFIX
 from mesh.identity.users.tokens import LOCAL
 from mesh.rpc.credentials import AUTHORIZATION
 from mesh.wire.limits import MAX_REQUEST_BYTES
+
+if TYPE_CHECKING:
+    from opentelemetry.trace import Tracer
 
 _log = logging.getLogger(__name__)
 #: How long a body may take to arrive: the largest one over a line of 1 Mbit/s.
@@ -51,6 +59,7 @@ class AuthenticatedRequest(NamedTuple):
     writer: ResponseWriter
     #: A new id, or that of the response which the request resumes.
     response_id: str
+    record: RequestRecord
 
 
 #: Answers a call with a response, or with None after it has written a stream to the call's `writer`.
@@ -60,21 +69,30 @@ Handler = Callable[[AuthenticatedRequest], Awaitable[Response | None]]
 class AuthMiddleware:
     """Authenticates HTTP requests and limits how many run at once. Refusals are counted by the `Guard`."""
 
-    def __init__(self, guard: Guard, slots: Slots, open_calls: OpenCalls) -> None:
+    def __init__(
+        self,
+        guard: Guard,
+        slots: Slots,
+        open_calls: OpenCalls,
+        accountant: Accountant | None = None,
+        tracer: Tracer | None = None,
+    ) -> None:
         """Create the middleware.
 
         `slots` limits concurrent requests, and is not shared with gRPC. `open_calls` cancels the requests of revoked
-        callers.
+        callers. `accountant` books the requests to models, and `tracer` exports a trace of each.
         """
         self._guard = guard
         self._slots = slots
         self._open_calls = open_calls
+        self._accountant = accountant or Accountant()
+        self._tracer = tracer
         self._admits_account = True
         self._late_errors = LateErrors()
 
     def for_keys_only(self) -> AuthMiddleware:
         """The same limits for a port where this peer's own account needs a key too, as its SSH tunnel would."""
-        other = AuthMiddleware(self._guard, self._slots, self._open_calls)
+        other = AuthMiddleware(self._guard, self._slots, self._open_calls, self._accountant, self._tracer)
         other._admits_account = False
         return other
 
@@ -91,15 +109,32 @@ class AuthMiddleware:
 
     async def serve(self, handler: Handler, method: str, request: Request, writer: ResponseWriter) -> None:
         """Answer one request. Raises MeshError if it is refused."""
+        if method != GENERATE:
+            await self._serve(handler, method, request, writer, RequestRecord.unbooked())
+            return
+        try:
+            with self._accountant.request(writer.request_id) as record:
+                await self._serve(handler, method, request, writer, record)
+        finally:
+            if self._tracer is not None and record.user:
+                export(record, self._tracer, request.headers)
+
+    async def _serve(
+        self, handler: Handler, method: str, request: Request, writer: ResponseWriter, record: RequestRecord
+    ) -> None:
         caller, credential = self._caller(request, method)
-        with self._slots.take(method, caller) as slot, self._open_calls.held(caller):
+        record.user = self._accountant.name_of(caller)
+        with self._slots.take(method, caller) as slot, self._open_calls.held(caller), suppress(ClientDisconnect):
             slot.hold(_announced_bytes(request.headers))
             body = await _read(request.receive)
+            record.arrived_at = trio.current_time()  # a slow upload is no time in a queue
             response_id = response_id_of(request.headers.get(LAST_EVENT_ID, ""))
-            call = AuthenticatedRequest(caller, credential, request, body, writer, response_id)
+            call = AuthenticatedRequest(caller, credential, request, body, writer, response_id, record)
 
             async def answer() -> None:
-                await writer.finish(await handler(call))
+                response = await handler(call)
+                record.is_answered = True
+                await writer.finish(response)
 
             with self._late_errors.answering((credential, request.scope["path"], body), writer):
                 writer.accept()
@@ -140,19 +175,23 @@ class GuardedRoute:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve one request. Every error is answered in the format of its API."""
-        writer = ResponseWriter(send, self._describe, may_pad=self._may_pad and scope["http_version"] == "1.1")
+        request, may_pad = Request(scope, receive), self._may_pad and scope["http_version"] == "1.1"
+        writer = ResponseWriter(send, self._describe, may_pad=may_pad, request_id=id_of(request))
 
         async def answer() -> None:
             try:
-                await self._auth.serve(self._handler, self._method, Request(scope, receive), writer)
-            except ClientDisconnect:
-                pass
+                await self._auth.serve(self._handler, self._method, request, writer)
             except Exception as error:
                 if not isinstance(error, MeshError):
                     _log.exception("a request over HTTP failed")
                 raise
 
         await writer.run(answer)
+
+
+def id_of(request: Request) -> str:
+    """The id of an HTTP request: that of its header, or a new one."""
+    return request_id(request.headers.get(REQUEST_ID, ""))
 
 
 async def _unless_gone(receive: Receive, work: Callable[[], Awaitable[None]]) -> None:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 from pydantic_core import to_json
@@ -49,9 +49,6 @@ from mesh.protocol.pooling import vector_of
 from mesh.version import VERSION
 from mesh.wire.v1 import mesh_pb2
 
-if TYPE_CHECKING:
-    from opentelemetry.trace import Tracer
-
 #: The Ollama release whose API is implemented. Clients compare it with their minimum version.
 _API_VERSION = "0.12.11"
 _NDJSON = "application/x-ndjson"
@@ -73,13 +70,12 @@ class Ollama(ApiHandlers):
         jobs: Jobs,
         read: Read,
         startable: Startable | None = None,
-        tracer: Tracer | None = None,
         *,
         route_of: RouteOf | None = None,
         modelfile_of: ModelfileOf | None = None,
         library: Library,
     ) -> None:
-        super().__init__(jobs, read, startable, tracer, route_of=route_of, modelfile_of=modelfile_of)
+        super().__init__(jobs, read, startable, route_of=route_of, modelfile_of=modelfile_of)
         self._library = library
 
     def routes(self, auth: AuthMiddleware) -> list[BaseRoute]:
@@ -309,6 +305,8 @@ class OllamaReply:
     model: str
     chat: bool
     choices: list[ChoiceState]
+    #: Ollama's responses have no id.
+    completion_id: str = ""
 
     @property
     def framing(self) -> Framing:

@@ -43,6 +43,11 @@ class ItemResponse:
     _events: int = 0
 
     @property
+    def completion_id(self) -> str:
+        """The id that the client sees."""
+        return self.id
+
+    @property
     def framing(self) -> Framing:
         """Server-sent events, with keep-alives and errors that are states of this response."""
         return OPENAI_STREAM._replace(error=self._failed, empty_event=self._progress, empty_event_s=_EMPTY_EVENT_S)

@@ -33,6 +33,7 @@ from starlette.types import Send
 from mesh.daemon.http.errors import Describe, failure
 from mesh.daemon.http.events import Framing
 
+REQUEST_ID: Final = "x-request-id"
 STREAM_BEGINS_S: Final = 5.0
 WHOLE_BEGINS_S: Final = 25.0
 #: The longest silence of a response that has begun. By that of a stream a client notices a lost peer.
@@ -51,10 +52,12 @@ _UNBUFFERED: Final = (
 class ResponseWriter:
     """The only user of one request's ASGI `send`. Several tasks may call it, while `run` is running.
 
-    `describe` formats errors outside a stream. Unless it `may_pad`, only a stream gets keep-alives.
+    `describe` formats errors outside a stream. Unless it `may_pad`, only a stream gets keep-alives. Every response
+    has `request_id` in its headers.
     """
 
-    def __init__(self, send: Send, describe: Describe, *, may_pad: bool) -> None:
+    def __init__(self, send: Send, describe: Describe, *, may_pad: bool, request_id: str = "") -> None:
+        self.request_id = request_id
         #: What the request waits for, as keep-alives tell it.
         self.waiting_for = ""
         self._send = send
@@ -180,18 +183,21 @@ class ResponseWriter:
         await self._wait_until_due()
         self._has_begun = True
         if (whole := self._whole) is not None:
-            await self._send({"type": "http.response.start", "status": whole.status_code, "headers": whole.raw_headers})
+            await self._begin(whole.status_code, whole.raw_headers)
             await self._send({"type": "http.response.body", "body": whole.body})
         else:
             await self._send_in_parts()
         self._all_sent.set()
 
+    async def _begin(self, status: int, headers: list[tuple[bytes, bytes]]) -> None:
+        headers = [*headers, (REQUEST_ID.encode(), self.request_id.encode())]
+        await self._send({"type": "http.response.start", "status": status, "headers": headers})
+
     async def _send_in_parts(self) -> None:
         if not (self._unsent or self._is_complete):
             self._unsent += self._keep_alive().encode()  # now, so that a stream's opening event precedes any error
         content_type = "application/json" if self._framing is None else self._framing.content_type
-        headers = [(b"content-type", content_type.encode()), *_UNBUFFERED]
-        await self._send({"type": "http.response.start", "status": 200, "headers": headers})
+        await self._begin(200, [(b"content-type", content_type.encode()), *_UNBUFFERED])
         while self._unsent or not self._is_complete:
             body = bytes(self._unsent) or self._keep_alive().encode()
             self._unsent.clear()

@@ -26,6 +26,7 @@ from typing import Any, Protocol, cast
 import trio
 
 from mesh.common.logs import set_level
+from mesh.daemon.accounting.accountant import Accountant
 from mesh.daemon.host.weights.published import PublishedModels
 from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.jobs.rights import User
@@ -108,6 +109,8 @@ class MeshServicer:
         directory: ModelDirectory | None = None,
         read_training: ReadWork | None = None,
         stored: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
+        accountant: Accountant | None = None,
+        has_identity: bool = False,
         logs: Read,
         events: Read,
     ) -> None:
@@ -125,6 +128,8 @@ class MeshServicer:
             directory: Resolves the names of models. Without it, names are used as given.
             read_training: Checks the submission of a training. Without it, this peer takes none.
             stored: Returns once the current state of this peer's jobs is on disk.
+            accountant: Books the requests that enter the mesh here.
+            has_identity: Whether the site has an identity, so that a forwarded call proves that it is one.
             logs: Reads the peer's recent log messages.
             events: Reads the mesh's recent events.
         """
@@ -138,6 +143,8 @@ class MeshServicer:
         self._directory = directory
         self._read_training = read_training
         self._stored = stored
+        self._accountant = accountant or Accountant()
+        self._has_identity = has_identity
         self._logs = logs
         self._events = events
         #: The catalog's repositories that the hub has refused, so that two errors do not recommend each other.
@@ -448,10 +455,30 @@ class MeshServicer:
 
     async def Generate(self, request: mesh_pb2.GenerateRequest, context: CallContext) -> None:
         """Serve one request. It ends when the call ends; `mesh.daemon.owner.requests.streams` has the exceptions."""
+        caller, credential = self._authenticated(context)
+        if caller.through if self._has_identity else request.forwarded:  # the peer that was asked accounts for it
+            await self._generate(request, caller, credential, context, lambda event, now: None)
+            return
+        with self._accountant.request(request.request) as record:
+            record.user = self._accountant.name_of(caller)
+            record.set_job(request.job)
+            await self._generate(request, caller, credential, context, record.begin([request])[0].add)
+
+    async def _generate(
+        self,
+        request: mesh_pb2.GenerateRequest,
+        caller: Caller,
+        credential: str,
+        context: CallContext,
+        note: Callable[[mesh_pb2.GenerateEvent, float], None],
+    ) -> None:
         # Only if there are other peers: an empty event would signal that the job is being served.
         if request.request and not request.forwarded and (others := self._view.others()):
             await context.send(mesh_pb2.GenerateEvent(peers=others))
-        await _send_all(self._jobs.generate(request, *self._authenticated(context), may_switch=True), context)
+        async with aclosing(self._jobs.generate(request, caller, credential, may_switch=True)) as events:
+            async for event in events:
+                note(event, trio.current_time())
+                await context.send(event)
 
     async def Abandon(self, request: mesh_pb2.RequestRef, context: CallContext) -> mesh_pb2.Document:
         """End a request whose client has gone for good."""

@@ -12,6 +12,7 @@ import resource
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import Future
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -19,6 +20,7 @@ import grpc
 import trio
 from google.protobuf.message import DecodeError
 
+from mesh.daemon.accounting.accountant import GENERATE, Accountant
 from mesh.daemon.host.requests import PEER, check
 from mesh.daemon.services.open_calls import OpenCalls
 from mesh.daemon.services.slots import CallSlot, Slots
@@ -111,8 +113,16 @@ class _Method(NamedTuple):
 class AuthInterceptor:
     """Authenticates every gRPC call and applies its limits before the handler runs."""
 
-    def __init__(self, bridge: Bridge, guard: Guard, slots: Slots, open_calls: OpenCalls | None = None) -> None:
-        """`open_calls` ends calls whose caller is revoked."""
+    def __init__(
+        self,
+        bridge: Bridge,
+        guard: Guard,
+        slots: Slots,
+        open_calls: OpenCalls | None = None,
+        accountant: Accountant | None = None,
+    ) -> None:
+        """`open_calls` ends calls whose caller is revoked. `accountant` books the requests that are refused here."""
+        self._accountant = accountant
         self._open_calls = open_calls or OpenCalls()
         self._bridge = bridge
         self._guard = guard
@@ -138,6 +148,7 @@ class AuthInterceptor:
 
     async def _pass(self, method: _Method, context: Any, serve: Callable[..., Awaitable[Any]]) -> Any:
         metadata = context.invocation_metadata()
+        caller, has_passed = None, False
         try:
             admit(metadata)
             caller = self._guard.admit(method.name, metadata)
@@ -145,9 +156,17 @@ class AuthInterceptor:
                 request = await _read(context, method.parse, slot, STRANGER_READ_S if caller is None else READ_S)
                 if caller is not None and method.name.startswith(PEER):
                     check(request, caller.name)
+                has_passed = True
                 return await serve(partial(self._work, method, request, caller), metadata, context)
         except MeshError as error:
+            if method.name == GENERATE and not has_passed and not (caller and caller.through):
+                with suppress(MeshError):  # the peer is stopping
+                    await self._bridge.call(partial(self._account_for, caller, error))
             await context.abort(*ending(error))
+
+    async def _account_for(self, caller: Caller | None, error: MeshError) -> None:
+        if self._accountant is not None:
+            self._accountant.refuse(caller, error)
 
     async def _work(self, method: _Method, request: Any, caller: Caller | None, call: CallContext) -> Any:
         """Run a gRPC method's handler in the trio loop, and cancel it if the caller's credential is revoked."""

@@ -12,6 +12,7 @@ import numpy as np
 from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers, processors
 
 from mesh.common.codec import decode, encode
+from mesh.daemon.accounting.accountant import Accountant
 from mesh.daemon.http.anthropic import Anthropic
 from mesh.daemon.http.app import build_app
 from mesh.daemon.http.middleware import AuthMiddleware
@@ -85,6 +86,7 @@ class ScriptedJob:
         self.library.details.return_value = ModelDetails()
         self.library.loaded.return_value = LoadedModel(context=context)
         self.modelfile = None
+        self.accountant, self.tracer = Accountant("here", lambda job: "tiny"), None
         self.app = cache(self._app)
 
     def noise(self, seed):
@@ -139,13 +141,13 @@ class ScriptedJob:
         async def modelfile_of(model, caller, job):
             return self.modelfile
 
-        door = AuthMiddleware(Guard(admit or refuse), Slots(), OpenCalls())
+        door = AuthMiddleware(Guard(admit or refuse), Slots(), OpenCalls(), self.accountant, self.tracer)
         routes = [
             route
             for api in (OpenAI, Anthropic, partial(Ollama, library=self.library), PoolingApi)
             for route in api(self, self.helpers.read, modelfile_of=modelfile_of).routes(door)
         ]
-        app = build_app(SimpleNamespace(served=dict), routes)
+        app = build_app(SimpleNamespace(served=dict, accounted=dict), routes)
 
         async def connected(scope, receive, send):
             visitor = HttpClient(Counter(), "127.0.0.1", same_account=same_account)

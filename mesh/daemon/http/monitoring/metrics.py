@@ -12,7 +12,8 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from mesh.daemon.http.monitoring.request_metrics import RequestCollector
+from mesh.daemon.accounting.totals import ModelTotals
+from mesh.daemon.http.monitoring.request_metrics import RequestCollector, outcome_metric
 from mesh.daemon.network.health import Problem
 from mesh.daemon.owner.requests.counters import RequestTotals
 from mesh.protocol.job_states import JobState
@@ -104,7 +105,11 @@ class Observer(Protocol):
         ...
 
     def served(self) -> Mapping[str, RequestTotals]:
-        """The request totals of this site's jobs, by model, since the daemon started."""
+        """The load of this site's jobs, by model."""
+        ...
+
+    def accounted(self) -> Mapping[str, ModelTotals]:
+        """The totals of the requests that have entered at this peer, by model; under "" those that got no job."""
         ...
 
     def gossip_refused_total(self) -> Mapping[str, int]:
@@ -195,6 +200,7 @@ class _PeerCollector(Collector):
             "When the site's certificate expires.",
             value=observer.certificate_expiry_s(),
         )
+        yield outcome_metric(observer.accounted())
 
 
 def build_registry(observer: Observer, names: str = "") -> CollectorRegistry:
@@ -204,10 +210,10 @@ def build_registry(observer: Observer, names: str = "") -> CollectorRegistry:
     """
     registry = CollectorRegistry(auto_describe=False)
     if names == "vllm":
-        registry.register(RequestCollector(observer.served, "vllm:"))
+        registry.register(RequestCollector(observer.served, observer.accounted, "vllm:"))
     else:
         registry.register(_PeerCollector(observer))
-        registry.register(RequestCollector(observer.served, "isthmus_"))
+        registry.register(RequestCollector(observer.served, observer.accounted, "isthmus_"))
     return registry
 
 

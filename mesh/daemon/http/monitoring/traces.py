@@ -1,4 +1,4 @@
-"""Traces of generations for OpenTelemetry: one span for a request, and in it one for each stage, link and recovery.
+"""Traces of requests for OpenTelemetry: one span for a request, and in it one for each stage, link and recovery.
 
 Tracing is on if OpenTelemetry is installed and `OTEL_EXPORTER_OTLP_ENDPOINT` is set. A caller that sends W3C's
 `traceparent` header finds the request in its own trace. Attribute names follow OpenTelemetry's conventions for
@@ -11,12 +11,12 @@ import json
 import logging
 import os
 import time
-from collections.abc import AsyncGenerator, Iterator, Mapping
-from contextlib import aclosing
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
+from mesh.daemon.accounting.lines import MAX_CHARACTERS
+from mesh.daemon.accounting.record import RequestRecord
 from mesh.processes.interpreter import pip_install
-from mesh.wire.v1 import mesh_pb2
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Tracer
@@ -45,62 +45,58 @@ def tracer(site: str) -> Tracer | None:
     return provider.get_tracer("isthmus")
 
 
-async def traced(
-    events: AsyncGenerator[mesh_pb2.GenerateEvent],
-    tracer: Tracer,
-    *,
-    operation: str,
-    model: str,
-    headers: Mapping[str, str],
-) -> AsyncGenerator[mesh_pb2.GenerateEvent]:
-    """Pass a generation's events through, and record its spans.
-
-    `operation` is `chat` or `text_completion`; `headers` are the caller's HTTP headers.
-    """
+def export(record: RequestRecord, tracer: Tracer, headers: Mapping[str, str]) -> None:
+    """Export the spans of a request that has just ended. `headers` are the caller's HTTP headers."""
     from opentelemetry.trace import SpanKind, Status, StatusCode, set_span_in_context
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-    began_ns = time.time_ns()
-    span = tracer.start_span(
-        f"{operation} {model}",
-        TraceContextTextMapPropagator().extract(headers),
-        SpanKind.SERVER,
-        {"gen_ai.operation.name": operation, "gen_ai.provider.name": "isthmus", "gen_ai.request.model": model},
-        start_time=began_ns,
-    )
-    tokens = 0
-    try:
-        async with aclosing(events):
-            async for event in events:
-                tokens += len(event.token_ids)
-                if event.prompt_tokens:
-                    span.set_attribute("gen_ai.usage.input_tokens", event.prompt_tokens)
-                if event.finish_reason:
-                    span.set_attribute("gen_ai.response.finish_reasons", [event.finish_reason])
-                    for name, after_s, seconds, about in _parts(json.loads(event.timings_json or "{}")):
-                        start_ns = began_ns + int(after_s * _NS)
-                        part = tracer.start_span(name, set_span_in_context(span), attributes=about, start_time=start_ns)
-                        part.end(start_ns + int(seconds * _NS))
-                yield event
-    except Exception as error:
-        span.set_status(Status(StatusCode.ERROR, str(error)))
-        raise
-    finally:
-        span.set_attribute("gen_ai.usage.output_tokens", tokens)
-        span.end()
+    began_ns = time.time_ns() - int((record.ended_at - record.arrived_at) * _NS)
+    model, (outcome, cause) = record.model[:MAX_CHARACTERS], record.outcome
+    names = {
+        "isthmus.request.id": record.id,
+        "gen_ai.response.id": record.completion,
+        "isthmus.job": record.job,
+        "user.name": record.user,
+    }
+    attributes: dict[str, Any] = {
+        **names,
+        "gen_ai.operation.name": record.operation,
+        "gen_ai.provider.name": "isthmus",
+        "gen_ai.request.model": model,
+        "gen_ai.response.finish_reasons": [each.finish_reason for each in record.choices if each.finish_reason],
+        "gen_ai.usage.input_tokens": record.prompt_tokens,
+        "gen_ai.usage.output_tokens": record.tokens,
+        "isthmus.outcome": str(outcome),
+        "isthmus.cause": cause,
+    }
+    parent = TraceContextTextMapPropagator().extract(headers)
+    title = f"{record.operation} {model}" if record.operation else "request"
+    span = tracer.start_span(title, parent, SpanKind.SERVER, attributes, start_time=began_ns)
+    if record.error is not None:
+        span.set_status(Status(StatusCode.ERROR, str(record.error)))
+    for name, after_s, seconds, about in _parts(record):
+        start_ns = began_ns + int(after_s * _NS)
+        part = tracer.start_span(name, set_span_in_context(span), attributes={**names, **about}, start_time=start_ns)
+        part.end(start_ns + int(seconds * _NS))
+    span.end()
 
 
-def _parts(timings: Mapping[str, Any]) -> Iterator[tuple[str, float, float, dict[str, float]]]:
+def _parts(record: RequestRecord) -> Iterator[tuple[str, float, float, dict[str, float]]]:
     """Yield the name, the start relative to the request, the duration and the attributes of each child span.
 
-    A stage or a link works in every pass of the ring. Its span lasts as long as all of its passes together.
+    A stage or a link works in every pass of the ring. Its span lasts as long as all passes of one choice together.
     """
-    queued_s = timings.get("queued_s", 0.0)
-    yield "queue", 0.0, queued_s, {}
-    for stage in timings.get("stages", ()):
-        spent = {f"isthmus.{name}": seconds for name, seconds in stage.items() if name.endswith("_s")}
-        yield f"stage {stage['device']}", queued_s, sum(spent.values()), spent
-    for link in timings.get("links", ()):
-        yield f"link {link['from']} to {link['to']}", queued_s, link["seconds"], {}
-    for pause in timings.get("pauses", ()):
-        yield "recovery", pause["after_s"], pause["seconds"], {}
+    queue_s = record.phases.queue_s
+    if record.job:
+        yield "queue", 0.0, queue_s, {}
+    for choice in record.choices:
+        timings = json.loads(choice.timings_json or "{}")
+        for stage in timings.get("stages", ()):
+            spent = {f"isthmus.{name}": seconds for name, seconds in stage.items() if name.endswith("_s")}
+            yield f"stage {stage['device']}", queue_s, sum(spent.values()), spent
+        for link in timings.get("links", ()):
+            yield f"link {link['from']} to {link['to']}", queue_s, link["seconds"], {}
+        # The ring's times count from when it got the request.
+        reached_s = min(choice.first_token_at, record.ended_at) - choice.report.first_token_s - record.arrived_at
+        for pause in timings.get("pauses", ()):
+            yield "recovery", max(0.0, reached_s) + pause["after_s"], pause["seconds"], {}
