@@ -82,7 +82,6 @@ def test_a_replica_comes_to_the_callers_answers_them_there_and_goes_with_the_loa
     mesh.wait(1)
     assert at_owner(mesh, job) == before
     assert mesh.sites["a"].registry.get(job.id).requests.tokens_total == tokens + 4
-    assert mesh.sites["a"].registry.get(job.id).rings.lead.serving.totals.prompt_tokens == 11 * 300
     monkeypatch.setattr(demand, "COOLDOWN_S", 5.0)
     mesh.until(lambda: not job.scaled_plans)
     mesh.wait(1)

@@ -98,8 +98,6 @@ class AnyJob:
             failed: As `elsewhere`, for the jobs that have failed last.
             protected: Knows the protected jobs whose owners are down.
         """
-        #: Called with the user, the prompt's tokens and the answer's when a request that entered the mesh here ends.
-        self.on_usage: Callable[[str, int, int], None] = lambda user, prompt_tokens, tokens: None
         #: How many requests that entered here are being answered.
         self.requests = 0
         #: See `ModelNames.is_shared_model`.
@@ -493,9 +491,6 @@ class AnyJob:
         was_forwarded = request.forwarded
         request.forwarded = True
         request.cache_salt = request.cache_salt or self._cache_salt(user_of(caller, self._view.site).name)
-        received_before = len(received)
-        # The counts are kept by input and not summed, because events are repeated after a failover.
-        prompt_tokens: dict[int, int] = {}
         direct_events = None if was_forwarded else self._from_own_ring(request, caller)
         self.requests += 1
         try:
@@ -512,10 +507,6 @@ class AnyJob:
                     async with aclosing(events):
                         async for event in events:
                             received += event.token_ids
-                            if event.HasField("output"):
-                                prompt_tokens[event.output.index] = event.output.prompt_tokens
-                            elif event.prompt_tokens and not received_before:
-                                prompt_tokens.setdefault(0, event.prompt_tokens)
                             is_complete |= bool(event.finish_reason)
                             search.note_answer()
                             yield event
@@ -535,10 +526,6 @@ class AnyJob:
             raise
         finally:
             self.requests -= 1
-            new_tokens = len(received) - received_before
-            entered_here = not (caller.through if self._has_identity else was_forwarded)
-            if entered_here and (prompt_tokens or new_tokens):
-                self.on_usage(user_of(caller, self._view.site).name, sum(prompt_tokens.values()), new_tokens)
 
     def _from_own_ring(self, request: mesh_pb2.GenerateRequest, caller: Caller) -> Events | None:
         """Return a request's events from this site's ring of another peer's job, or None if the owner must serve it."""

@@ -87,22 +87,21 @@ class _DirectRing:
 
     async def report_load(self, report: Callable[[peer_pb2.DirectEvent], None]) -> None:
         """Report the ring's load and new prefixes whenever they change. Runs until cancelled."""
-        serving, totals = self.serving, self.serving.totals
-        version, tokens, prompt_tokens, unchanged = 0, 0, 0, peer_pb2.DirectEvent()
+        serving = self.serving
+        version, tokens, unchanged = 0, 0, peer_pb2.DirectEvent()
         try:
             while True:
                 event = peer_pb2.DirectEvent(
                     running=serving.load,
                     queued=serving.queued,
-                    tokens=totals.tokens - tokens,
-                    prompt_tokens=totals.prompt_tokens - prompt_tokens,
+                    tokens=serving.tokens_total - tokens,
                     prefixes=[each for each in self.prefixes.since(version, here=HERE) if each.here],
                     finished=self._unreported,
                 )
                 self._unreported.clear()
                 if event != unchanged:
                     report(event)
-                version, tokens, prompt_tokens = self.prefixes.version, totals.tokens, totals.prompt_tokens
+                version, tokens = self.prefixes.version, serving.tokens_total
                 unchanged = peer_pb2.DirectEvent(running=event.running, queued=event.queued)
                 if serving.accepted:
                     await trio.sleep(REPORT_S)

@@ -568,7 +568,6 @@ class RequestManager:
             if request.error is not None:
                 raise request.error
             if request.finished:
-                self._totals.finish(request.finish_reason, len(request.prompt), request.timeline, trio.current_time())
                 self._totals.count_drafts(self._plan.model, request.timeline)
                 return
             if should_move():
@@ -609,9 +608,7 @@ class RequestManager:
             return
         generated, self.ring.answered_in = len(request.tokens) - event.index, self.ring.counter
         self.tokens_total += generated
-        self._totals.tokens += generated
         if before_s is None:
-            self._totals.first_token.add(request.progress_at - request.timeline.started)
             self._last_prefill = (request.progress_at, len(request.prompt))
             timeline = request.timeline
             if len(self._requests) == 1 and timeline.started > self._shared_s and not request.images:
@@ -619,7 +616,6 @@ class RequestManager:
                 self.passes.add_prefill(uncached, request.progress_at - timeline.started - timeline.queued_s)
         else:
             gap_s, timings = request.progress_at - before_s, request.pending[-1][1]
-            self._totals.gap.add(gap_s)
             self.paces.add(
                 request.progress_at,
                 gap_s,
@@ -649,11 +645,9 @@ class RequestManager:
         """Record the load that the ring's own site has put on it."""
         self._direct_running, self._direct_queued = event.running, event.queued
         self._used_at = trio.current_time()
-        if event.tokens or event.prompt_tokens:
+        if event.tokens or event.finished:
             self.answered_s = self._used_at
         self.tokens_total += event.tokens
-        self._totals.tokens += event.tokens
-        self._totals.prompt_tokens += event.prompt_tokens
         self.on_direct(self.cache_id, next(iter(self.sites), ""), event)
 
     def fail(self, name: str, reason: str) -> None:
