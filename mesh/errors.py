@@ -6,6 +6,8 @@ raises the same class as the peer.
 
 from __future__ import annotations
 
+import math
+
 from mesh.redaction import redacted
 
 #: The longest message, in characters. It may contain names from files and other sites.
@@ -263,10 +265,19 @@ class NotAllowed(MeshError):
 
 
 class PeerBusy(MeshError):
-    """A healthy peer rejected a call because it is at its concurrency limit for that kind of call. Retry later."""
+    """A healthy peer has no room or no time for a call at present. Retry later.
+
+    Args:
+        *message: The message, as for any exception.
+        retry_after_s: The seconds after which a retry is worth it, rounded up, or 0 if that is not known.
+    """
 
     code = "busy"
     exit_code = 17
+
+    def __init__(self, *message: object, retry_after_s: float = 0) -> None:
+        super().__init__(*message)
+        self.retry_after_s = math.ceil(retry_after_s)
 
 
 class QuotaExceeded(MeshError):

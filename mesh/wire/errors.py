@@ -68,5 +68,7 @@ def read_details(error: errors.MeshError, metadata: Iterable[Any] | None) -> Non
         error.field, error.reason = details["field"], details["reason"]
     elif isinstance(error, errors.WorkerError | errors.JobCancelled | errors.ModelError):
         error.reason = details["reason"]
-    elif isinstance(error, errors.QuotaExceeded) and (seconds := details["retry_after_s"]).isdecimal():
+    elif (
+        isinstance(error, errors.QuotaExceeded | errors.PeerBusy) and (seconds := details["retry_after_s"]).isdecimal()
+    ):
         error.retry_after_s = int(seconds[:9])

@@ -698,6 +698,7 @@ async def test_what_is_no_json_is_refused():
         (NotAllowed("ask alice"), 403, None),
         (PeerBusy("try again later"), 429, "1"),
         (from_rpc(RpcFailure(*ending(QuotaExceeded("used up", retry_after_s=12))), "a", "generate", 1.0), 429, "12"),
+        (from_rpc(RpcFailure(*ending(PeerBusy("full", retry_after_s=2.5))), "a", "generate", 1.0), 429, "3"),
         (QuotaExceeded("without a time of its own: try again in 12 s"), 429, "1"),
         (PeerUnreachable("leaving"), 503, "5"),
     ],
