@@ -3,6 +3,9 @@
 There is one pool for each kind of work, so that quick work does not wait for slow work: prompts, detokenising streams
 ("texts"), and plans. One user never occupies all processes of a pool. If a process dies or times out, only that call
 fails, and the next call starts a new process.
+
+A call's limit is one of processor time, which depends on the call alone. A call that is merely late meets a busy
+machine, and is worth repeating.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from mesh.errors import DeadlineExceeded, MeshError, PeerBusy, WorkerError
 from mesh.frontend.calls import DecodeBatch, DecodeTokens, HelperRequest, OpenTokenizer
 from mesh.processes.forking import OpenProcess
 from mesh.processes.interpreter import python_module
-from mesh.processes.pipe_calls import PipeCalls
+from mesh.processes.pipe_calls import CpuExceeded, NotStarted, PipeCalls
 
 logger = logging.getLogger(__name__)
 
@@ -36,6 +39,8 @@ MAX_SLOW = 256
 SIZES: Mapping[str, int] = {"prompts": 3, "texts": 1, "slow texts": 1, "plans": 3}
 #: How long a call may wait for a free helper.
 QUEUE_S = 60.0
+#: How much longer than its processor time a call may take on a busy machine, and when to repeat a later one.
+BUSY_S, RETRY_S = 60.0, 5
 #: An abandoned call may continue for this long, because that costs less than a new process.
 LEFT_S = 1.0
 
@@ -77,16 +82,16 @@ class HelperPool:
     async def call(self, request: HelperRequest[Any], limit_s: float, *, inline: bool = False) -> Mapping[str, Any]:
         """Run a request in a helper, preferably one that has loaded its tokenizer.
 
-        The timeout `limit_s` does not include loading that tokenizer. Raises WorkerError if the helper dies,
-        DeadlineExceeded on a timeout, and PeerBusy if no helper becomes free. An `inline` call is cheaper, but
-        cancelling it kills the helper.
+        `limit_s` is its processor time, without loading that tokenizer. Raises WorkerError if the helper dies,
+        DeadlineExceeded beyond that limit, and PeerBusy if no helper becomes free, starts or gets the time to answer.
+        An `inline` call is cheaper, but cancelling it kills the helper.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
         if (caller := self._capacity.try_acquire()) is None:
             with trio.move_on_after(QUEUE_S):
                 caller = await self._capacity.acquire()
         if caller is None:
-            raise PeerBusy(f"{self._what} was busy for {QUEUE_S:.0f} s: try again later")
+            raise PeerBusy(f"{self._what} was busy for {QUEUE_S:.0f} s: try again later", retry_after_s=RETRY_S)
         helper = self._choose(near := request.near)
         if near and near not in self._near[helper]:
             limit_s += LOAD_S
@@ -119,12 +124,15 @@ class HelperPool:
             raise
 
     async def _do(self, helper: PipeCalls, work: _Work, caller: str) -> None:
+        deadline_s = work.limit_s + BUSY_S
         try:
-            message = {**work.request.message(), "limit_s": work.limit_s + LEFT_S}
-            work.answer = await helper.ask(message, work.limit_s)
+            message = {**work.request.message(), "limit_s": deadline_s + LEFT_S}
+            work.answer = await helper.ask(message, deadline_s, cpu_s=work.limit_s)
             self._near[helper].add(work.near)
-        except DeadlineExceeded:
-            work.error = DeadlineExceeded(f"it took {self._what} more than {work.limit_s:g} s")
+        except CpuExceeded as error:
+            work.error = error
+        except (DeadlineExceeded, NotStarted) as error:
+            work.error = PeerBusy(f"this peer's machine is busy ({error}): try again later", retry_after_s=RETRY_S)
         except WorkerError as error:
             work.error = error
         finally:

@@ -84,7 +84,7 @@ class HelperRequest[R](ChildRequest[R]):
 
     #: The kind of helper that takes it.
     pool: ClassVar[str] = "prompts"
-    #: The longest that it may take. 8 MiB of text take 10 s to tokenise on a slow core.
+    #: The most processor time that it may take. 8 MiB of text take 10 s to tokenise on a slow core.
     limit_s: ClassVar[float] = 30.0
     #: The error that reports a library's exception to the user.
     blamed: ClassVar[type[MeshError]] = RequestError

@@ -1,4 +1,4 @@
-"""Decides whether a silent worker process is slow or dead. Only `looked_at` does I/O.
+"""Decides whether a silent worker process is slow or dead. Only `looked_at` and `family_cpu_s` do I/O.
 
 A worker sends a heartbeat twice a second from a separate thread. A silent one may be starved of CPU, be swapped out, or
 hold the GIL in a long native call. Then it still uses CPU time, or waits for a CPU or the disk. A stopped process
@@ -8,6 +8,8 @@ hold the GIL in a long native call. Then it still uses CPU time, or waits for a 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -52,6 +54,39 @@ def looked_at(pid: int) -> Sight | None:
         return Sight(process.status(), times.user + times.system)
     except psutil.Error:
         return None
+
+
+def family_cpu_s(pid: int) -> float:
+    """The CPU seconds that a process and its descendants have used; 0 if it is gone. This reads the process table."""
+    total_s = 0.0
+    with suppress(psutil.Error):
+        process = psutil.Process(pid)
+        for each in (process, *process.children(recursive=True)):
+            with suppress(psutil.Error):
+                times = each.cpu_times()
+                total_s += times.user + times.system + times.children_user + times.children_system
+    return total_s
+
+
+class CpuBudget:
+    """Detects that a process has computed for `limit_s`, from the first check on. `cpu_s()` is its total so far."""
+
+    def __init__(self, limit_s: float, cpu_s: Callable[[], float]) -> None:
+        self._limit_s = limit_s
+        self._cpu_s = cpu_s
+        self._before_s: float | None = None
+        self._due = -math.inf if limit_s < math.inf else math.inf
+
+    def is_spent(self, now: float) -> bool:
+        """Whether the limit is reached. It is not measured again before one core could have reached it."""
+        if now < self._due:
+            return False
+        cpu_s = self._cpu_s()
+        if self._before_s is None:
+            self._before_s = cpu_s
+        left_s = self._limit_s - (cpu_s - self._before_s)
+        self._due = now + left_s
+        return left_s <= 0
 
 
 class Halt:

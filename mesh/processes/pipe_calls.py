@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import Any
 
 import msgpack
@@ -29,6 +31,14 @@ logger = logging.getLogger(__name__)
 MAX_MESSAGE_BYTES = 64 << 20
 
 Message = dict[str, Any]
+
+
+class CpuExceeded(DeadlineExceeded):
+    """A call has used up its processor time. Unlike a timeout, that is not the fault of a busy machine."""
+
+
+class NotStarted(WorkerError):
+    """The child process could not be started, so it has not seen the call."""
 
 
 class _Call:
@@ -99,8 +109,11 @@ class PipeCalls:
         async with self._starting:
             if self._child is None or self._child.gone.is_set():
                 if self._nursery is None:
-                    raise WorkerError("this peer is stopping, or has not started yet")
-                self._child = await self._nursery.start(self._keep)
+                    raise NotStarted("this peer is stopping, or has not started yet")
+                try:
+                    self._child = await self._nursery.start(self._keep)
+                except WorkerError as error:
+                    raise NotStarted(str(error)) from error
             return self._child
 
     @property
@@ -131,12 +144,14 @@ class PipeCalls:
         cancel: Callable[[int], Message] | None = None,
         *,
         renews: bool = False,
+        cpu_s: float = math.inf,
     ) -> Message:
         """Send a request under a new id and return the reply, which has "ok" or "error".
 
         If the call is cancelled or times out, the child is sent the message `cancel(id)`. Raises WorkerError if the
         process dies or the message cannot be sent, DeadlineExceeded after `deadline_s`. With `renews`, each event of
-        the request starts that time again.
+        the request starts that time again. Raises CpuExceeded once the child and its own children have computed for
+        `cpu_s`.
         """
         number = next(self._numbers)
         try:
@@ -149,7 +164,7 @@ class PipeCalls:
         taken = False
         try:
             child.send(packed)
-            taken = await self._answered(call, child, deadline_s)
+            taken = await self._answered(call, child, deadline_s, cpu_s)
         except trio.BrokenResourceError:
             raise WorkerError(f"{self._what} is gone") from None
         finally:
@@ -163,18 +178,21 @@ class PipeCalls:
             raise WorkerError(str(call.answer["died"]))
         return call.answer
 
-    async def _answered(self, call: _Call, child: Child, deadline_s: float) -> bool:
-        """Wait for the child's reply to `call`, and return whether it came in time.
+    async def _answered(self, call: _Call, child: Child, deadline_s: float, cpu_s: float) -> bool:
+        """Wait for the child's reply to `call`, and return whether it came in time. Raises CpuExceeded.
 
         A suspended child is killed, because it may never be resumed.
         """
         now = trio.current_time()
         halt, look_s = liveness.Halt(now), liveness.LOOK_S
+        budget = liveness.CpuBudget(cpu_s, partial(liveness.family_cpu_s, child.process.pid))
         while now < (deadline := call.since + deadline_s):
             with trio.move_on_at(min(deadline, now + look_s)):
                 await call.done.wait()
                 return True
             now = trio.current_time()
+            if budget.is_spent(now) and not call.done.is_set():
+                raise CpuExceeded(f"it took {self._what} more than {cpu_s:g} s of processor time")
             if now < deadline and halt.lasts(liveness.looked_at(child.process.pid), now):
                 logger.warning("%s was suspended: it was ended, and another one starts when needed", self._what)
                 child.kill()

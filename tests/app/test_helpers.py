@@ -2,6 +2,7 @@
 
 import os
 import signal
+import sys
 from contextlib import asynccontextmanager
 
 import psutil
@@ -15,11 +16,11 @@ from tokenizers.pre_tokenizers import WhitespaceSplit
 from mesh.app.helpers import SIZES, HelperCalls, HelperPool
 from mesh.common.fair_limiter import working_for
 from mesh.daemon.owner.helpers import Helpers
-from mesh.errors import DeadlineExceeded, RequestError, WorkerError
+from mesh.errors import DeadlineExceeded, PeerBusy, RequestError, WorkerError
 from mesh.frontend.calls import DecodeBatch, DecodeTokens, OpenTokenizer, PreparePrompt, ReadBody
 from mesh.frontend.operations import HelperOperations
 from mesh.processes.child import Child
-from mesh.processes.pipe_calls import PipeCalls
+from mesh.processes.pipe_calls import CpuExceeded, PipeCalls
 from mesh.wire.v1 import mesh_pb2
 from topology import Constraints, Device, ModelSpec, Site, Snapshot, TopologyError, partition
 
@@ -126,6 +127,45 @@ async def test_a_helper_that_is_stopped_is_replaced_long_before_its_time_is_over
         with trio.fail_after(60), pytest.raises(WorkerError, match="killed by SIGKILL"):
             await helpers.call(prompt(folder, "w2"), 3600.0)
         assert (await helpers.call(prompt(folder, "w3"), 30.0))["ok"]["tokens"] == [3]
+
+
+async def test_a_helper_that_gets_no_processor_time_makes_the_peer_busy_and_the_body_no_worse(monkeypatch, nursery):
+    monkeypatch.setattr(ReadBody, "limit_s", 0.1)
+    body = b'{"prompt": "x"}'
+    async with pool() as prompts, trio.open_nursery() as later:
+        helpers = Helpers(HelperCalls({"prompts": prompts}, nursery))
+        await helpers.read("completion", body)
+        process = psutil.Process((await prompts._helpers[0].ensure_running()).process.pid)
+
+        async def resume():
+            await trio.sleep(0.6)
+            process.resume()
+
+        process.suspend()
+        later.start_soon(resume)
+        assert (await helpers.read("completion", body))["requests"]
+        monkeypatch.setattr("mesh.app.helpers.BUSY_S", 0.2)
+        process.suspend()
+        with pytest.raises(PeerBusy, match="machine is busy") as raised:
+            await helpers.read("completion", body)
+        assert raised.value.retry_after_s == 5
+
+
+async def test_a_helper_that_cannot_start_makes_the_peer_busy(nursery):
+    async def refuse(*arguments, **options):
+        raise BlockingIOError("no room for a process")
+
+    prompts = HelperPool("tests", 1, refuse)
+    await nursery.start(prompts.run)
+    with pytest.raises(PeerBusy, match="no room for a process"):
+        await Helpers(HelperCalls({"prompts": prompts}, nursery)).read("completion", b"{}")
+
+
+async def test_the_processor_time_of_a_call_includes_that_of_the_helpers_children(nursery):
+    computes = "import os; os.fork() and os.wait(); parent = os.getppid()\nwhile os.getppid() == parent: pass"
+    async with PipeCalls([sys.executable, "-c", computes], "the helper").running() as calls:
+        with pytest.raises(CpuExceeded):
+            await calls.ask({"op": "compute"}, 60.0, cpu_s=0.1)
 
 
 async def _kill_soon(helper):
@@ -253,6 +293,8 @@ async def test_a_helper_that_died_or_was_stopped_for_no_fault_of_the_request_cos
         await helpers.prepare(folder, request, 100)
     text = helpers.text(folder, "j.1", [1])
     errors = [DeadlineExceeded("10 s")]
+    assert await text.push([2], ends=False) == ([" w2"], "", {})
+    errors = [PeerBusy("late")]
     assert await text.push([2], ends=False) == ([" w2"], "", {})
     errors = [WorkerError("killed"), DeadlineExceeded("10 s")]
     with pytest.raises(RequestError, match="cannot be written: killed"):

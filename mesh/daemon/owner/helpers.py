@@ -16,6 +16,7 @@ from mesh.errors import (
     DeadlineExceeded,
     MeshError,
     ModelError,
+    PeerBusy,
     PlanError,
     RequestError,
     WorkerError,
@@ -55,7 +56,7 @@ _PROMPT_END = 256
 _TRIES = 2
 
 #: Runs a request in a helper process, and returns the reply, which has "ok" or "error". Raises WorkerError if the
-#: helper dies, DeadlineExceeded on a timeout, and PeerBusy if all helpers are busy.
+#: helper dies, DeadlineExceeded if it computes for too long, and PeerBusy if the helpers or the machine are busy.
 HelperCall = Callable[[HelperRequest[Any]], Awaitable[Mapping[str, Any]]]
 
 
@@ -192,13 +193,19 @@ class Helpers:
         return request.result(_checked(await self._call(request)))
 
     async def _insist[R](self, request: HelperRequest[R], blamed: type[Exception], failure: str) -> R:
-        """Ask a helper, and another if that one dies. Raises `blamed`, with the text `failure`, if none answers."""
-        for _ in range(_TRIES):
+        """Ask a helper, and another if that one dies.
+
+        Raises `blamed`, with the text `failure`, if the request is too much for a helper, and PeerBusy.
+        """
+        for tries_left in reversed(range(_TRIES)):
             try:
                 return await self._ask(request)
+            except PeerBusy:
+                if not (tries_left and isinstance(request, DecodeTokens)):  # no client can repeat the rest of an answer
+                    raise
             except (WorkerError, DeadlineExceeded) as error:
                 why = str(error)
-                # Detokenising a few tokens is instant, so there a timeout means that the helper was stopped.
+                # Detokenising a few tokens is instant, so there the time went to something else.
                 if isinstance(error, DeadlineExceeded) and not isinstance(request, DecodeTokens):
                     break
         raise blamed(f"{failure}: {why}")
