@@ -338,19 +338,28 @@ class ApiHandlers:
         writer.stream(framing)
         unadmitted = set(range(len(response.choices)))
 
+        for index, choice in enumerate(response.choices):
+            ids.note(index, choice.text)  # the echoed prompt
+
+        def framed(index: int, documents: list[Event]) -> str:
+            return "".join(framing.event(document, event_id) for document in documents if (event_id := ids.next(index)))
+
         async def on_event(index: int, event: mesh_pb2.GenerateEvent) -> None:
             choice = response.choices[index]
             new = choice.add(event)
-            documents = []
+            # In one piece, because a keep-alive in between would be ahead of the remaining events.
+            text = ""
             if index in unadmitted and event.prompt_tokens:
                 unadmitted.remove(index)
-                documents += response.first(index)
+                text += framed(index, response.first(index))
             if event.finish_reason and not new:
                 new = [""]
             for count, piece in enumerate(new, start=1):
-                documents += response.part(index, piece, choice.finish_reason if count == len(new) else None)
-            # In one piece, because a keep-alive in between would be ahead of the remaining events.
-            text = "".join(framing.event(document, event_id) for document in documents if (event_id := ids.next(index)))
+                finish_reason = choice.finish_reason if count == len(new) else None
+                ids.note(index, f"{type(piece).__name__} {piece!r} {finish_reason}")
+                text += framed(index, response.part(index, piece, finish_reason))
+            if event.finish_reason:
+                ids.end(index)
             writer.waiting_for = event.waiting_for
             await writer.write(text, is_provisional=bool(unadmitted))
 

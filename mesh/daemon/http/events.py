@@ -1,14 +1,16 @@
 """The events of streamed responses: their formats and their ids. Pure.
 
-An event's id holds the response's id and the number of events sent for each choice: `RESPONSE:4.7`. A client that
-repeats the request with the last id in `Last-Event-ID` gets the remaining events, also from another peer (HTML
-standard, 9.2.4).
+An event's id holds the response's id, and for each choice the number of its events so far and a checksum of what they
+said: `RESPONSE:4-1c291ca3.7-0e8b7be4`. A client that repeats the request with the last id in `Last-Event-ID` gets the
+remaining events, also from another peer (HTML standard, 9.2.4). That peer may have to compute the answer again, and
+rounding may then change a token. The checksum shows this before the client gets the rest of another text.
 """
 
 from __future__ import annotations
 
 import re
 import secrets
+import zlib
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -17,7 +19,8 @@ from pydantic_core import to_json
 from mesh.errors import RequestError
 
 LAST_EVENT_ID = "last-event-id"
-_EVENT_ID = re.compile(r"([0-9a-f]{24}):([0-9]{1,9}(?:\.[0-9]{1,9})*)")
+_POSITION = r"[0-9]{1,9}-[0-9a-f]{8}"
+_EVENT_ID = re.compile(rf"([0-9a-f]{{24}}):({_POSITION}(?:\.{_POSITION})*)")
 
 #: One event of a stream, before JSON encoding.
 Event = dict[str, Any]
@@ -69,19 +72,45 @@ class EventIds:
     def __init__(self, response_id: str, last_event_id: str, choices: int) -> None:
         """Raises RequestError unless `last_event_id` is empty or from a response with this number of `choices`."""
         found = _EVENT_ID.fullmatch(last_event_id)
-        self._counts = found[2].split(".") if found else ["0"] * choices
-        if (last_event_id and not found) or len(self._counts) != choices:
+        self._positions = found[2].split(".") if found else [_position(0, 0)] * choices
+        if (last_event_id and not found) or len(self._positions) != choices:
             raise RequestError(
                 f"Last-Event-ID {last_event_id!r:.80} is none of a response to this request: leave it out"
             )
         self._response_id = response_id
-        self._read = list(map(int, self._counts))
+        self._read = [int(position.partition("-")[0]) for position in self._positions]
         self._sent = [0] * choices
+        self._checksums = [0] * choices
+
+    def note(self, index: int, content: str) -> None:
+        """Add to a choice's checksum what its next events say, without what differs by chance, such as times."""
+        self._checksums[index] = zlib.crc32(content.encode(errors="surrogatepass"), self._checksums[index])
 
     def next(self, index: int) -> str:
-        """Return the id for a choice's next server-sent event; empty if the resuming client has that event already."""
+        """Return the id for a choice's next server-sent event; empty if the resuming client has that event already.
+
+        Raises RequestError if the choice has not said so far what that client has.
+        """
         self._sent[index] += 1
-        if self._sent[index] <= self._read[index]:
+        if self._sent[index] < self._read[index]:
             return ""
-        self._counts[index] = str(self._sent[index])
-        return f"{self._response_id}:{'.'.join(self._counts)}"
+        position = _position(self._sent[index], self._checksums[index])
+        if self._sent[index] == self._read[index]:
+            if position != self._positions[index]:
+                raise _differs()
+            return ""
+        self._positions[index] = position
+        return f"{self._response_id}:{'.'.join(self._positions)}"
+
+    def end(self, index: int) -> None:
+        """Note that a choice has no further event. Raises RequestError if the resuming client has more."""
+        if self._sent[index] < self._read[index]:
+            raise _differs()
+
+
+def _position(events: int, checksum: int) -> str:
+    return f"{events}-{checksum:08x}"
+
+
+def _differs() -> RequestError:
+    return RequestError("this answer now begins differently from what you have: ask again without Last-Event-ID")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import secrets
 from dataclasses import dataclass, field
+from hashlib import blake2b
 from typing import Any
 
 from mesh.daemon.http.answers import OPENAI_STREAM, chat_logprobs
@@ -128,8 +129,10 @@ class ItemResponse:
         return new
 
     def _call_item(self, call: ToolCall) -> dict[str, Any]:
-        item = {"call_id": f"call_{secrets.token_hex(12)}", "status": "completed"}
-        names, serial = {"name": call.name}, secrets.token_hex(12)
+        """Build the item of a tool call. Its ids are deterministic, so they survive a resumed stream."""
+        number = next(number for number, each in enumerate(self.choices[0].calls) if each is call)
+        serial = blake2b(f"{self.id} {number}".encode(), digest_size=12).hexdigest()
+        item, names = {"call_id": f"call_{serial}", "status": "completed"}, {"name": call.name}
         if call.name in self.namespaced:
             names["namespace"], names["name"] = self.namespaced[call.name]
         match self.tool_types.get(call.name):
