@@ -88,6 +88,13 @@ groups:
       severity: warning
     annotations:
       summary: Requests for {{ $labels.model_name }} wait for room. More memory or a smaller context helps
+  - alert: IsthmusRequestsFail
+    expr: sum by (site) (rate(isthmus_requests_total{outcome='failed'}[5m]) or rate(isthmus_requests_total{cause='busy'}[5m])) / sum by (site) (rate(isthmus_requests_total{outcome=~'answered|failed'}[5m]) or rate(isthmus_requests_total{cause='busy'}[5m])) > 0.05
+    for: 5m
+    labels:
+      severity: critical
+    annotations:
+      summary: '{{ $value | humanizePercentage }} of the requests at {{ $labels.site }} fail or find it busy. Which, and why: mesh logs'
   - alert: IsthmusForgedMessages
     expr: increase(isthmus_gossip_refused_total{kind='forged'}[10m]) > 0
     labels:
