@@ -3,6 +3,7 @@
 import json
 import logging
 import shlex
+from dataclasses import replace
 
 import pytest
 import trio
@@ -13,6 +14,7 @@ from mesh.daemon.accounting.accountant import MAX_MODELS, STRANGER_LINES, Accoun
 from mesh.daemon.accounting.totals import BOUNDS_S
 from mesh.daemon.http.errors import status_of
 from mesh.errors import BY_CODE, IdentityError, JobCancelled, PeerBusy, QuotaExceeded
+from mesh.identity.users.tokens import LOCAL
 from mesh.wire.v1.mesh_pb2 import GenerateEvent, GenerateRequest, PooledOutput
 from tests.support.http.scripted import ScriptedJob, write_tokenizer
 
@@ -86,6 +88,14 @@ async def test_refusals_are_counted_by_cause_and_an_unknown_name_is_no_label(job
     }
     assert [line["id"] for line in lines(caplog)] == [each.headers["x-request-id"] for each in answers]
     assert lines(caplog)[0]["user"] == "local@here" and not job.usage
+
+
+async def test_a_user_with_the_wrong_role_is_named_in_the_log(job, caplog):
+    async with job.http(
+        same_account=False, admit=lambda key: replace(LOCAL, kind="user", name="olga", role="observe")
+    ) as http:
+        assert (await http.post("/v1/chat/completions", json=CHAT)).status_code == 403
+    assert [(line["user"], line["cause"]) for line in lines(caplog)] == [("olga", "not-allowed")]
 
 
 @pytest.mark.parametrize(

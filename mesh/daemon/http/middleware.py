@@ -122,7 +122,7 @@ class AuthMiddleware:
     async def _serve(
         self, handler: Handler, method: str, request: Request, writer: ResponseWriter, record: RequestRecord
     ) -> None:
-        caller, credential = self._caller(request, method)
+        caller, credential = self._caller(request, method, record)
         record.user = self._accountant.name_of(caller)
         with self._slots.take(method, caller) as slot, self._open_calls.held(caller), suppress(ClientDisconnect):
             slot.hold(_announced_bytes(request.headers))
@@ -140,7 +140,7 @@ class AuthMiddleware:
                 writer.accept()
                 await _unless_gone(request.receive, answer)
 
-    def _caller(self, request: Request, method: str) -> tuple[Caller, str]:
+    def _caller(self, request: Request, method: str, record: RequestRecord) -> tuple[Caller, str]:
         """Authenticate an HTTP request, and return the caller and its credential. Raises IdentityError, NotAllowed."""
         client: HttpClient = request.scope["state"][HTTP_CLIENT]
         given = request.headers.get(AUTHORIZATION, "")
@@ -156,7 +156,13 @@ class AuthMiddleware:
             caller: Caller = LOCAL
             credential = ""
         else:
-            caller = self._guard.admitted(method, ((AUTHORIZATION, credential),))
+            metadata = ((AUTHORIZATION, credential),)
+            try:
+                caller = self._guard.admitted(method, metadata)
+            except NotAllowed:
+                with suppress(MeshError):  # it is known if only its role is wrong
+                    record.user = self._accountant.name_of(self._guard.caller(metadata))
+                raise
         client.authenticated()
         return caller, credential
 

@@ -25,7 +25,7 @@ from mesh.daemon.host.requests import PEER, check
 from mesh.daemon.services.open_calls import OpenCalls
 from mesh.daemon.services.slots import CallSlot, Slots
 from mesh.daemon.trust.guard import Caller, Guard
-from mesh.errors import AddressInUse, DeadlineExceeded, MeshError, RequestError
+from mesh.errors import AddressInUse, DeadlineExceeded, MeshError, NotAllowed, RequestError
 from mesh.rpc.server_bridge import Bridge, Outlet
 from mesh.wire.errors import ending
 from mesh.wire.limits import MAX_REQUEST_BYTES, check_fields
@@ -160,6 +160,9 @@ class AuthInterceptor:
                 return await serve(partial(self._work, method, request, caller), metadata, context)
         except MeshError as error:
             if method.name == GENERATE and not has_passed and not (caller and caller.through):
+                if caller is None and isinstance(error, NotAllowed):  # it is known, but has the wrong role
+                    with suppress(MeshError):
+                        caller = self._guard.caller(metadata)
                 with suppress(MeshError):  # the peer is stopping
                     await self._bridge.call(partial(self._account_for, caller, error))
             await context.abort(*ending(error))
