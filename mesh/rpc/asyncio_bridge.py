@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import math
-import threading
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import grpc
 
 from mesh.rpc.errors import Unanswered
+from mesh.rpc.loop_channel import forward
 
 if TYPE_CHECKING:
     from mesh.errors import MeshError
@@ -22,16 +23,21 @@ if TYPE_CHECKING:
 
 async def unary(connection: Connection, method: Any, request: Any, what: str, deadline_s: float) -> Any:
     """Make a unary call, as `Connection.ask` does. Cancelling the task cancels the call."""
-    loop = asyncio.get_running_loop()
-    done = asyncio.Event()
     call = connection.begin(method.future, request, timeout=connection.timeout_s(request, deadline_s))
-    call.add_done_callback(lambda _: _schedule(loop, done.set))
     try:
-        await done.wait()
+        await wait_for(call)
     except asyncio.CancelledError:
         call.cancel()
         raise
     return connection.reply_of(call, what, deadline_s)
+
+
+async def wait_for(future: Any) -> None:
+    """Wait until another thread has completed a call or a future. Cancelling the task leaves that as it is."""
+    loop = asyncio.get_running_loop()
+    done = asyncio.Event()
+    future.add_done_callback(lambda _: _schedule(loop, done.set))
+    await done.wait()
 
 
 async def meet(connection: Connection) -> None:
@@ -48,17 +54,16 @@ async def explained(connection: Connection, error: MeshError) -> MeshError:
 
 
 class ReplyStream:
-    """Receives the messages of a server-streaming call in asyncio. A reader thread runs until the call ends."""
+    """Receives the messages of a server-streaming call in asyncio."""
 
     def __init__(self, call: Any) -> None:
         self._call = call
         #: The messages, and after them the call's error or None.
         self._queue = asyncio.Queue[Any]()
         self.is_closed = False
-        # The loop's executor has few threads, and long streams would take them all. The thread must not keep `self`
-        # alive: dropping the last reference is what cancels a forgotten stream.
-        arguments = (call, asyncio.get_running_loop(), self._queue)
-        threading.Thread(target=_pump, args=arguments, name="mesh-stream", daemon=True).start()
+        # Nothing must keep `self` alive: dropping the last reference is what cancels a forgotten stream.
+        deliver = partial(_deliver, call, asyncio.get_running_loop(), self._queue)
+        forward(call, deliver, deliver)
 
     async def receive(self, idle_s: float = math.inf) -> Any:
         """Wait for the next message. Returns None at the end of the stream, or after `close`.
@@ -90,16 +95,10 @@ class ReplyStream:
         self._call.cancel()
 
 
-def _pump(call: Any, loop: asyncio.AbstractEventLoop, queue: asyncio.Queue[Any]) -> None:
-    """Forward a call's messages and its end to the queue. Runs in a thread until the call or the loop ends."""
-    try:
-        for message in call:
-            if not _schedule(loop, queue.put_nowait, message):
-                call.cancel()
-    except grpc.RpcError as error:
-        _schedule(loop, queue.put_nowait, error)
-    else:
-        _schedule(loop, queue.put_nowait, None)
+def _deliver(call: Any, loop: asyncio.AbstractEventLoop, queue: asyncio.Queue[Any], item: object) -> None:
+    """Put a call's message or end into the queue, from any thread. If the loop has ended, cancel the call."""
+    if not _schedule(loop, queue.put_nowait, item):
+        call.cancel()
 
 
 def _schedule(loop: asyncio.AbstractEventLoop, function: Callable[..., object], *arguments: object) -> bool:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import sys
+import copy
 import threading
-from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 import grpc
@@ -14,6 +13,7 @@ from mesh.rpc import in_task as within
 from mesh.rpc.diagnosis import broke_off, explain
 from mesh.rpc.errors import Unanswered, from_rpc
 from mesh.rpc.forwarder import channel_target
+from mesh.rpc.loop_channel import LoopChannel, open_channel
 from mesh.rpc.patience import STEADY, Pings, allowance_s
 from mesh.rpc.proxy import shown_address
 from mesh.wire.limits import MAX_REPLY_BYTES, check_size
@@ -75,14 +75,6 @@ def _options(pings: Pings) -> list[tuple[str, Any]]:
     ]
 
 
-@cache
-def _cooperate_with_gevent() -> None:
-    """Have gRPC wait in gevent's pool of real threads. Otherwise its polling greenlet would starve all others."""
-    from grpc.experimental.gevent import init_gevent
-
-    init_gevent()
-
-
 class Connection:
     """The gRPC channels to the peer at `address`, one for each kind of pings. The first call on a channel connects.
 
@@ -110,6 +102,11 @@ class Connection:
         self._credentials: Credentials | None = None
         self._meeting: Meeting | None = None
         self._expected_site = ""
+        #: Set this if several callers share the connection, and each would dial anew after a failed meeting. They then
+        #: all get that failure, and do not wait in turn for a peer that is silent.
+        self.meets_once = False
+        #: Why the one meeting has failed.
+        self.meeting_failure: MeshError | None = None
         if callable(credentials):
             self._meeting = credentials
         elif credentials is not None:
@@ -134,12 +131,19 @@ class Connection:
     def meet(self) -> None:
         """Identify the site at the address, unless that is done. Blocks. Raises MeshError."""
         with self._opening:
-            if self._meeting is not None and self._credentials is None:
+            if self.meeting_failure is not None:
+                raise copy.copy(self.meeting_failure)
+            if self._meeting is None or self._credentials is not None:
+                return
+            try:
                 credentials, expected_site = self._meeting(), self._expected_site
                 self._expected_site = ""
                 if expected_site not in ("", credentials.site):
                     raise self._replaced_error()
-                self._use(credentials)
+            except MeshError as error:
+                self.meeting_failure = copy.copy(error) if self.meets_once else None
+                raise
+            self._use(credentials)
 
     def expect_site_of(self, former: Connection) -> None:
         """If this replaces the connection `former` to the same address, let its first call reach only the same site."""
@@ -156,10 +160,8 @@ class Connection:
             return self._channels[pings]
 
     def _open(self, options: list[tuple[str, Any]]) -> grpc.Channel:
-        if (monkey := sys.modules.get("gevent.monkey")) is not None and monkey.is_module_patched("threading"):
-            _cooperate_with_gevent()
         if self._credentials is None:
-            return grpc.insecure_channel(*channel_target(self.address, options))
+            return open_channel(*channel_target(self.address, options))
         return self._credentials.channel(self.address, options)
 
     @property
@@ -175,6 +177,14 @@ class Connection:
     def stub_with(self, pings: Pings) -> mesh_pb2_grpc.MeshStub:
         """Return the `stub` on the channel with these pings."""
         return mesh_pb2_grpc.MeshStub(self._channel(pings))
+
+    def threaded_stub_with(self, pings: Pings) -> mesh_pb2_grpc.MeshStub:
+        """Return the stub for a caller that reads a stream in its own thread. Raises MeshError if this is closed."""
+        channel: Any = self._channel(pings)
+        try:
+            return mesh_pb2_grpc.MeshStub(channel.threaded() if isinstance(channel, LoopChannel) else channel)
+        except ValueError as error:
+            raise self._closed_error() from error
 
     def timeout_s(self, request: Any, deadline_s: float) -> float:
         """Return the timeout of a unary call for which the peer has `deadline_s`, with the time on the network."""

@@ -16,6 +16,7 @@ import grpc
 import trio
 
 from mesh.rpc.errors import Unanswered
+from mesh.rpc.loop_channel import forward
 
 if TYPE_CHECKING:
     from mesh.errors import MeshError
@@ -30,15 +31,20 @@ async def unary(connection: Connection, method: Any, request: Any, what: str, de
     """Make a unary call from trio, as `Connection.call` does. Cancelling the task cancels the call."""
     await trio.lowlevel.checkpoint_if_cancelled()
     call = connection.begin(method.future, request, timeout=connection.timeout_s(request, deadline_s))
-    done = trio.Event()
-    soon = _soon(trio.lowlevel.current_trio_token())
-    call.add_done_callback(lambda _: soon(done.set))
     try:
-        await done.wait()
+        await wait_for(call)
     except trio.Cancelled:
         call.cancel()
         raise
     return connection.reply_of(call, what, deadline_s)
+
+
+async def wait_for(future: Any) -> None:
+    """Wait until another thread has completed a call or a future. Cancelling the task leaves that as it is."""
+    done = trio.Event()
+    soon = _soon(trio.lowlevel.current_trio_token())
+    future.add_done_callback(lambda _: soon(done.set))
+    await done.wait()
 
 
 async def meet(connection: Connection) -> None:
@@ -56,7 +62,7 @@ async def explained(connection: Connection, error: MeshError) -> MeshError:
 
 @runtime_checkable
 class HandsOver(Protocol):
-    """A streaming call that delivers its messages through callbacks, and so needs no reader thread."""
+    """A streaming call that delivers its messages through callbacks in trio's own thread, as a simulated one does."""
 
     def hand_over(self, on_message: Callable[[Any], None], on_end: Callable[[grpc.RpcError | None], None]) -> None:
         """Register callbacks: `on_message` for each message, and `on_end` with the call's error or None."""
@@ -64,20 +70,20 @@ class HandsOver(Protocol):
 
 
 class ReplyStream[M]:
-    """Receives the messages of a server-streaming call in trio. A reader thread runs until the call ends."""
+    """Receives the messages of a server-streaming call in trio."""
 
     def __init__(self, call: Any) -> None:
         self._call = call
         send, self._receive = trio.open_memory_channel[M](math.inf)
         self._failures: list[grpc.RpcError] = []
         self.is_closed = False
-        failures = self._failures
-        soon = _soon(trio.lowlevel.current_trio_token())
         # Nothing must keep `self` alive: dropping the last reference is what cancels a forgotten stream.
+        on_message, on_end = partial(_deliver, send), partial(_end, send, self._failures)
         if isinstance(call, HandsOver):
-            call.hand_over(partial(_deliver, send), partial(_end, send, failures))
-            return
-        trio.lowlevel.start_thread_soon(lambda: _pump(call, send, failures, soon), lambda _: None, "mesh-stream")
+            call.hand_over(on_message, on_end)
+        else:
+            soon = _soon(trio.lowlevel.current_trio_token())
+            forward(call, partial(soon, on_message), partial(soon, on_end))
 
     async def receive(self, idle_s: float = math.inf) -> M | None:
         """Wait for the next message. Returns None at the end of the stream, or after `close`.
@@ -104,18 +110,6 @@ class ReplyStream[M]:
 
     def __del__(self) -> None:
         self._call.cancel()
-
-
-def _pump(
-    call: Any, send: trio.MemorySendChannel[Any], failures: list[grpc.RpcError], soon: Callable[..., None]
-) -> None:
-    """Forward a call's messages to a trio channel. Runs in a thread until the call ends."""
-    try:
-        for message in call:
-            soon(_deliver, send, message)
-    except grpc.RpcError as error:
-        failures.append(error)
-    soon(send.close)
 
 
 def _end(send: trio.MemorySendChannel[Any], failures: list[grpc.RpcError], error: grpc.RpcError | None) -> None:

@@ -27,6 +27,7 @@ from mesh.rpc import in_task as within
 from mesh.rpc.account import AccountAuthenticator, find, loopback
 from mesh.rpc.diagnosis import meet
 from mesh.rpc.forwarder import channel_target, numeric_target
+from mesh.rpc.loop_channel import open_channel
 from mesh.rpc.proxy import split_ticket
 from mesh.rpc.running import running_at
 
@@ -64,13 +65,12 @@ class Credentials:
         A TLS channel adds the credential to each call. On a plaintext one, the caller must pass `metadata()`.
         """
         target, options = channel_target(self.at or address, options, self.proxy)
-        if self.authority is None:
-            return grpc.insecure_channel(target, options=options)
-        tls = grpc.ssl_channel_credentials(root_certificates=self.certificate or self.authority)
-        calls = grpc.metadata_call_credentials(_Proof(self.proof))
-        both = grpc.composite_channel_credentials(tls, calls)
-        named = ("grpc.ssl_target_name_override", self.server)
-        return grpc.secure_channel(target, both, options=[*options, named])
+        both = None
+        if self.authority is not None:
+            tls = grpc.ssl_channel_credentials(root_certificates=self.certificate or self.authority)
+            both = grpc.composite_channel_credentials(tls, grpc.metadata_call_credentials(_Proof(self.proof)))
+            options = [*options, ("grpc.ssl_target_name_override", self.server)]
+        return open_channel(target, options, both)
 
     def target(self, address: str) -> str:
         """Return where a new channel to `address` would connect. That changes with the addresses of its host name."""

@@ -14,7 +14,6 @@ from mesh.errors import (
     ConfigError,
     DeadlineExceeded,
     IdentityError,
-    JobCancelled,
     MeshError,
     PeerBusy,
     PeerUnreachable,
@@ -125,8 +124,8 @@ def from_rpc(error: grpc.RpcError, address: str, what: str, deadline_s: float, *
         return UnansweredSilence(str(unreachable(called))) if is_silence else unreachable(called)
     if status is grpc.StatusCode.DEADLINE_EXCEEDED:
         return silent(address, what, deadline_s)
-    if status is grpc.StatusCode.CANCELLED:
-        return JobCancelled(f"{what} was cancelled")
+    if status is grpc.StatusCode.CANCELLED:  # gRPC's answer to calls that still wait for a handler when a server stops
+        return ConnectionLost(f"the peer at {address} dropped {what}: is it still running?")
     if status is grpc.StatusCode.RESOURCE_EXHAUSTED:
         if "larger than max" in details:  # gRPC's message when the receiver's size limit is exceeded
             return RequestError(f"{what} is larger than what the peer at {address} takes: {details}")

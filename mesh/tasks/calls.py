@@ -18,6 +18,7 @@ import grpc
 
 from mesh.rpc.credentials import Credentials
 from mesh.rpc.errors import RpcFailure
+from mesh.rpc.loop_channel import OnEnd, OnMessage
 from mesh.tasks.pipe import TaskPipe
 from mesh.wire.errors import METADATA_KEY
 from mesh.wire.release import RELEASE_HEADER
@@ -33,8 +34,9 @@ class PipeCall(RpcFailure):
         self._parse = parse
         self._cancel = cancel
         self._arrived: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
-        self._ending = threading.Lock()
+        self._ending = threading.RLock()  # a callback may cancel the call
         self._callbacks: list[Callable[[Any], object]] | None = []
+        self._on_reply: Callable[[bytes], object] = self._arrived.put
 
     def __iter__(self) -> PipeCall:
         return self
@@ -66,9 +68,18 @@ class PipeCall(RpcFailure):
                 return
         callback(self)
 
+    def forward(self, on_message: OnMessage, on_end: OnEnd) -> None:
+        """Pass a stream's messages and its end on without a reader thread: see `mesh.rpc.loop_channel.forward`."""
+        with self._ending:
+            self._on_reply = lambda reply: on_message(self._parse(reply))
+            while not self._arrived.empty() and (reply := self._arrived.get()) is not None:
+                self._on_reply(reply)
+        self.add_done_callback(lambda _: on_end(None if self.code() is grpc.StatusCode.OK else self))
+
     def arrive(self, reply: bytes) -> None:
-        """Queue a serialised reply from the daemon."""
-        self._arrived.put(reply)
+        """Take a serialised reply from the daemon."""
+        with self._ending:
+            self._on_reply(reply)
 
     def end(self, status: str, details: str, code: str) -> None:
         """Finish the call with this gRPC status and run its callbacks. Does nothing if it has already ended."""

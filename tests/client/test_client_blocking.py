@@ -292,7 +292,7 @@ def test_a_peer_that_dies_in_mid_stream_is_told_as_lost():
         for _ in range(3):
             next(stream)
         threading.Timer(0.05, fake.stop).start()
-        with pytest.raises((mesh.PeerUnreachable, mesh.JobCancelled)):
+        with pytest.raises(mesh.PeerUnreachable):
             next(stream)
 
 

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 import mesh
-from mesh.rpc import channel
+from mesh.rpc import loop_channel
 
 
 @pytest.mark.parametrize(("file", "named"), [("topology.py", "topology.py"), ("topology/__init__.py", "topology")])
@@ -34,7 +34,7 @@ def test_grpc_is_told_of_gevent_once_if_that_has_replaced_threads(peer, monkeypa
     monkey, init = SimpleNamespace(is_module_patched=lambda name: is_patched), Mock()
     monkeypatch.setitem(sys.modules, "gevent.monkey", monkey)
     monkeypatch.setattr("grpc.experimental.gevent.init_gevent", init)
-    channel._cooperate_with_gevent.cache_clear()
+    loop_channel._cooperate_with_gevent.cache_clear()
     for _ in range(2):
         mesh.connect(peer.address).close()
     assert init.call_count == is_patched

@@ -45,7 +45,7 @@ class Thief:
         call = getattr(stubs[service](connection.transport), method)
         found = []
         try:
-            if not isinstance(call, grpc.UnaryStreamMultiCallable):
+            if not call.is_stream:
                 return connection.call(call, request, method, 10.0)
             for event in connection.begin(call, request, timeout=1.0):
                 found.append(event)  # noqa: PERF402 (what came before the error is wanted)

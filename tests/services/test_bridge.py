@@ -12,6 +12,7 @@ from mesh.daemon.services.server import AuthInterceptor, GrpcServer
 from mesh.daemon.services.slots import Slots
 from mesh.errors import AddressInUse, JobNotFound, MeshError
 from mesh.rpc.channel import Connection
+from mesh.rpc.patience import STEADY
 from mesh.rpc.server_bridge import STREAM_BUFFER, Bridge
 from mesh.wire.v1 import mesh_pb2, mesh_pb2_grpc
 from tests.support.serving import Open
@@ -200,7 +201,7 @@ async def test_a_source_waits_for_a_caller_that_does_not_read():
                 sent += 1
 
         servicer.source = source
-        call = connection.stub.Watch(mesh_pb2.JobRef())
+        call = connection.threaded_stub_with(STEADY).Watch(mesh_pb2.JobRef())
         await full.wait()
         assert STREAM_BUFFER <= sent < 2 * STREAM_BUFFER
         assert len(await trio.to_thread.run_sync(list, call)) == sent
@@ -219,7 +220,7 @@ async def test_stopping_ends_calls_in_progress_and_their_tasks():
                 ended.set()
 
         servicer.work = work
-        call = connection.stub.Status.future(mesh_pb2.StatusRequest())
+        call = connection.threaded_stub_with(STEADY).Status.future(mesh_pb2.StatusRequest())
         await begun.wait()
     assert ended.is_set()
     assert await trio.to_thread.run_sync(call.exception, 30) is not None
@@ -239,7 +240,7 @@ async def test_stopping_waits_for_a_handler_that_is_slow_to_end_and_prints_no_tr
 
     async with serving() as (servicer, connection):
         servicer.source = source
-        call = connection.stub.Watch(mesh_pb2.JobRef())
+        call = connection.threaded_stub_with(STEADY).Watch(mesh_pb2.JobRef())
         await begun.wait()
     assert ended.is_set()
     assert await trio.to_thread.run_sync(call.exception, 30) is not None

@@ -117,7 +117,7 @@ def test_requests_that_never_arrive_hold_up_nothing_but_their_own_kind(client):
         never.wait(10)
         yield from ()
 
-    method = client.transport.stream_unary("/mesh.wire.v1.Mesh/Status")
+    method = client.transport.threaded().stream_unary("/mesh.wire.v1.Mesh/Status")
     # more than that kind has slots
     begun = [method.future(nothing()) for _ in range(6)]
     assert ping(client) == peer_pb2.Done()
@@ -215,7 +215,7 @@ def never_sent(client, service="Mesh", method="Status"):
         yield from ()
 
     try:
-        client.transport.stream_unary(f"/mesh.wire.v1.{service}/{method}")(nothing(), timeout=8)
+        client.transport.threaded().stream_unary(f"/mesh.wire.v1.{service}/{method}")(nothing(), timeout=8)
     except grpc.RpcError as error:
         raise client.error(error, method, 8.0) from None
     finally:
@@ -274,7 +274,7 @@ def test_a_client_whose_idle_connection_was_ended_connects_again_by_itself(monke
     monkeypatch.setattr(server, "_OPTIONS", tuple(options.items()))
     with serving((mesh_pb2_grpc.add_MeshServicer_to_server, Idle())) as address, closing(Connection(address)) as client:
         idle = threading.Semaphore(0)
-        client.transport.subscribe(lambda state: state is grpc.ChannelConnectivity.IDLE and idle.release())
+        client.transport.threaded().subscribe(lambda state: state is grpc.ChannelConnectivity.IDLE and idle.release())
         assert idle.acquire(timeout=10)  # it has not connected yet
         for _ in range(3):
             assert ask(client).json == "{}"

@@ -4,16 +4,23 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import grpc
 
 from mesh.client.blocking.watchdog import Watchdog
+from mesh.errors import RequestError
 from mesh.rpc.patience import STEADY, Pings
 
 if TYPE_CHECKING:
+    from concurrent.futures import Future
+
     from mesh.errors import MeshError
     from mesh.rpc.channel import Connection
+
+type Many[T] = Iterable[T]
 
 
 def now() -> float:
@@ -24,6 +31,18 @@ def now() -> float:
 def sleep(seconds: float) -> None:
     """Block the thread for so long."""
     time.sleep(seconds)
+
+
+def wait_for(future: Future[None]) -> None:
+    """Wait until another thread has completed the future."""
+    future.result()
+
+
+def reader(items: Many[Any], end: object) -> Callable[[], Any]:
+    """Return a function that gives the next item at each call, and then `end`. Raises RequestError."""
+    if not isinstance(items, Iterable):
+        raise RequestError("an async iterable needs the async client, `mesh.client.aio`")
+    return partial(next, iter(items), end)
 
 
 def meet(connection: Connection) -> None:
@@ -42,7 +61,8 @@ def open_stream(
     connection: Connection, method: str, request: Any, deadline_s: float | None = None, *, pings: Pings = STEADY
 ) -> ReplyStream:
     """Start a call of the streaming gRPC method of this name, and return its replies. Raises MeshError."""
-    return ReplyStream(connection.begin(getattr(connection.stub_with(pings), method), request, timeout=deadline_s))
+    start = getattr(connection.threaded_stub_with(pings), method)
+    return ReplyStream(connection.begin(start, request, timeout=deadline_s))
 
 
 def explained(connection: Connection, error: MeshError) -> MeshError:
