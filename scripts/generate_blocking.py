@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-MODULES: Final = ("api.py", "calls.py", "stream.py")
+MODULES: Final = ("api.py", "calls.py", "many.py", "stream.py")
 REPLACEMENTS: Final = (
     (r"^.*# async only\n(.+\n)*", ""),
     (r"^( *).*# blocking: (.*)$", r"\1\2"),
@@ -29,7 +29,7 @@ REPLACEMENTS: Final = (
     (r"\baclosing\b", "closing"),
     (r"\bAsyncGenerator\[(\w+), None\]", r"Generator[\1, None, None]"),
     (r"Async(Generator|Iterator|Iteration)\b", r"\1"),
-    (r"\bmesh\.client\.aio\b", "mesh.client.blocking"),
+    (r"\bmesh\.client\.aio\b(?!\.batch)", "mesh.client.blocking"),  # both clients use that one
     (r"\baio\.(connect|submit)\b", r"mesh.\1"),
 )
 #: The commands of ruff that sort the imports, use `yield from`, and join the lines that have become shorter.

@@ -12,6 +12,9 @@ A call passes through these modules:
 4. `aio.runtime` waits for gRPC. This is the one module of which `blocking` has its own version.
 
 `base` and `handle` hold the state of a client and of a job's handle. They never wait, so both clients share them.
+
+Many prompts at once go from `aio.many` to `aio.batch`, which serves both clients: it runs an async stream for each
+prompt, all in one thread. `backoff` decides how many are under way.
 """
 
 from __future__ import annotations

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Mapping
-from typing import Any
+from random import Random
+from typing import Any, Final
 
 from mesh.client.failover import PeerCandidates, SubmissionCandidates
 from mesh.common.address import peer_address
@@ -20,6 +21,9 @@ from mesh.wire.v1 import mesh_pb2 as pb
 
 type IdempotentRequest = pb.GenerateRequest | pb.JobRef | pb.JobSpec | pb.TrainSpec
 
+#: For how long calls that have lost the same connection share the next one.
+SHARED_DIAL_S: Final = 1.0
+
 
 class ClientBase:
     """A client's connections, and the peers that it may fail over to. Subclasses make the calls."""
@@ -27,7 +31,11 @@ class ClientBase:
     def __init__(self, address: str | None = None, *, token: str | None = None) -> None:
         self._token = token
         #: They stay open after a failover, because other streams may still use them.
-        self._former_connections: list[Connection] = []
+        self._former_connections: set[Connection] = set()
+        #: By a lost connection and an address: when that was dialled in its place, and the new connection.
+        self._recent_dials: dict[tuple[Connection, str], tuple[float, Connection]] = {}
+        #: The jitter of pauses after a refusal. It only has to differ between calls, and simulations repeat it.
+        self._chance_of_pauses = Random(0)
         #: The addresses to which a call may fail over.
         self._peers: tuple[str, ...] = ()
         #: Whether any peer has answered, which shows that the address is right.
@@ -119,8 +127,7 @@ class ClientBase:
 
     def _switch_to(self, address: str) -> None:
         """Switch the client's connection to the peer at `address`, for failover."""
-        self._former_connections.append(self._connection)
-        self._connection = self._dial_after(self._connection, address)
+        self._adopt(self._dial_after(self._connection, address))
 
     def _dial_after(self, lost: Connection, address: str) -> Connection:
         """Connect to the next candidate of a failover, which may be the peer of the `lost` connection again."""
@@ -128,12 +135,22 @@ class ClientBase:
         connection.expect_site_of(lost)
         return connection
 
+    def _dial_together(self, lost: Connection, address: str, now: float) -> Connection:
+        """Call `_dial_after` once for all requests that fail over at one time, as hundreds of a batch do.
+
+        Make the connection the current one only after its meeting, because it has no second.
+        """
+        recent = {key: dial for key, dial in self._recent_dials.copy().items() if 0 <= now - dial[0] < SHARED_DIAL_S}
+        if (lost, address) not in recent or recent[lost, address][1].meeting_failure is not None:
+            connection = self._dial_after(lost, address)
+            connection.meets_once = True
+            recent[lost, address] = now, connection
+        self._recent_dials = recent
+        return recent[lost, address][1]
+
     def _switch_back(self, first: Connection) -> None:
         """Return to `first` after a failover that found nothing, so that `pause` and `drain` still mean its site."""
-        if first is not self._connection:
-            connections = (*self._former_connections, self._connection)
-            self._former_connections = [connection for connection in connections if connection is not first]
-            self._connection = first
+        self._adopt(first)
 
     def _note_event(self, event: pb.GenerateEvent, candidates: PeerCandidates, connection: Connection) -> None:
         """Update the failover state after a token stream received `event` over `connection`.
@@ -150,5 +167,5 @@ class ClientBase:
     def _adopt(self, connection: Connection) -> None:
         """Make the connection to which a call has failed over the current one."""
         if connection is not self._connection:
-            self._former_connections.append(self._connection)
+            self._former_connections.add(self._connection)
             self._connection = connection

@@ -32,6 +32,7 @@ Rules:
 10. A prompt goes only to the peer that the user named, the job's owner, and the peers that compute for the job. Any
     other candidate is first asked, without the prompt, which peers those are now, and the attempt goes to one of them.
     If a job's constraints leave only its owner, there is no other candidate.
+11. Outside a failover, a call waits for room at a busy peer (`mesh.client.backoff`), until its own deadline.
 
 Example: a stream's candidates are a, b and c, and a, which owns the job, loses its power. The client tries b at once
 (rule 1), which does not know the job yet, and then c, which is busy (rule 3). It pauses for 0.1 s, and tries a, b and
@@ -147,6 +148,10 @@ class PeerCandidates:
         self._first_error = None
         self._has_answered = True
         self._patience.note_answer()
+
+    def waits_after(self, error: MeshError) -> bool:
+        """Whether the call should ask the same peer again after a pause (rule 11)."""
+        return isinstance(error, PeerBusy) and self._deadline is None
 
     def should_retry(self, error: MeshError, now: float) -> bool:
         """Decide whether the call tries again after `error`. `now` is in seconds of any clock."""

@@ -37,10 +37,11 @@ def job_spec(
 
     Raises RequestError for an unknown strategy or constraint, and suggests the nearest known name.
     """
+    model = model_name(model)
     if strategy not in STRATEGIES:
         raise RequestError(f"unknown strategy {strategy!r}{nearest(str(strategy), STRATEGIES)}")
     return pb.JobSpec(
-        model=model_name(model),
+        model=model,
         strategy=strategy,
         constraints_json=json.dumps(constraints_document(constraints), sort_keys=True),
         alone=not share,
@@ -56,13 +57,18 @@ def model_name(model: str | Path) -> str:
 
     A name that exists here as a folder or file is a path, and so is one that can be nothing else (`./x`, `~/x`,
     `a/x.gguf`). A URL becomes the name in it. The peer resolves what is left: a Hugging Face id or a short name, such
-    as the `x.gguf` that another site serves.
+    as the `x.gguf` that another site serves. Raises RequestError.
     """
-    text = str(model).strip()
+    if not isinstance(model, str | os.PathLike):
+        raise RequestError(
+            f"a model is given by its name or path, not as a {type(model).__name__}: to run your own function or "
+            "module, use tasks (`mesh.task`, `mesh.map`) or `mesh.train`"
+        )
+    text = os.fsdecode(model).strip()
     if not text:
         raise RequestError("the model is empty: give a short name, a Hugging Face id, a folder or a .gguf file")
     if not isinstance(model, str):
-        return _absolute(model.expanduser())
+        return _absolute(Path(os.fsdecode(model)).expanduser())
     try:
         path = Path(text).expanduser()
         exists = path.exists()

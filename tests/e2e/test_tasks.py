@@ -239,12 +239,13 @@ def test_a_task_uses_a_job_of_another_site_without_a_network(three, tiny_gguf):
             there = client.job(job)
             with there.stream("Once", max_tokens=1000, ignore_eos=True) as stream:
                 next(stream)  # and no more: the request ends
-            return there.generate("Once", max_tokens=8).token_ids
+            many = there.generate_many(["Twice"] * 4, max_tokens=1, ignore_eos=True)
+            return sum(len(each.token_ids) for each in many), there.generate("Once", max_tokens=8).token_ids
 
     with mesh.connect(three.fleet.address("ams")) as client:
         job = client.submit(tiny_gguf).wait(WAIT_S)
         said = job.generate("Once", max_tokens=8).token_ids
-        assert three.executor.task(ask, job.id, sites=["fra"]).result(WAIT_S) == said
+        assert three.executor.task(ask, job.id, sites=["fra"]).result(WAIT_S) == (4, said)
         job.cancel()
     with pytest.raises(NotAllowed, match=r"^a task cannot submit tasks, but return what they need: "):
         three.executor.task(lambda: mesh.task(len, "abc").result(10)).result(WAIT_S)

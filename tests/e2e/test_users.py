@@ -45,6 +45,7 @@ def _cluster(tmp_path_factory, tiny_gguf):
         "carl": authority.create_token("carl", "submit", now, quota=quota),
         "dora": authority.create_token("dora", "execute", now),
         "eve": authority.create_token("eve", "observe", now),
+        "finn": authority.create_token("finn", "submit", now, quota=Quota(requests=1)),
         "ops": authority.create_token("ops", "administer", now),
     }
     models = {"models": str(tiny_gguf.parent)}  # where users who are no administrators may name what there is
@@ -261,6 +262,14 @@ def test_a_flood_beyond_the_quota_is_refused_and_says_when_to_try_again(cluster)
         theirs.generate(PROMPT, max_tokens=80)
     first.cancel()
     assert cluster.job.generate(PROMPT, max_tokens=80, ignore_eos=True).token_ids  # alice is not held up
+
+
+def test_a_batch_waits_for_its_users_quota(cluster):
+    cluster.job.grant("finn")
+    theirs = cluster.client("finn", "fra").job(cluster.job.id)
+    assert [len(each.token_ids) for each in theirs.generate_many([PROMPT] * 12, max_tokens=2, ignore_eos=True)] == [
+        2
+    ] * 12
 
 
 def test_a_token_is_created_with_its_quota_by_an_operator(cluster):

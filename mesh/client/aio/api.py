@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, Unpack, cast
 
 from mesh.client.aio.calls import FailoverClient, read_messages
+from mesh.client.aio.many import outcomes
 from mesh.client.aio.stream import Stream
 from mesh.client.handle import Handle, warn_of, watch_ended
+from mesh.client.progress_bar import ProgressBar
+from mesh.client.prompts import PARTS_AT_ONCE, count_of, pooling_parts, prompt_request, renumbered
 from mesh.client.spec import job_spec
-from mesh.errors import DeadlineExceeded, RequestError
+from mesh.errors import DeadlineExceeded, MeshError, PeerBusy, RequestError
 from mesh.protocol.documents import (
     Event,
     FreedSpace,
@@ -26,12 +29,13 @@ from mesh.protocol.documents import (
 from mesh.protocol.job_states import JobState
 from mesh.protocol.modelfile import Modelfile
 from mesh.protocol.options import Options, Prompt, generate_request
-from mesh.protocol.pooling import EmbedOptions, Inputs, in_order, pooling_request, vector_of
+from mesh.protocol.pooling import EmbedOptions, Inputs, in_order, vector_of
 from mesh.protocol.values import Generation, JobStatus, document_from, plan_from, snapshot_from
 from mesh.rpc.channel import CANCEL_S, IDLE_S, JOB_S, PLAN_S, VERIFY_S, WAIT_S
 from mesh.wire.v1 import mesh_pb2 as pb
 
 if TYPE_CHECKING:
+    from mesh.client.aio.runtime import Many
     from mesh.client.job_names import Lookup
     from topology.constraints import Constraints
     from topology.plan import Plan
@@ -123,8 +127,9 @@ class Mesh(FailoverClient):
 
     Unlike `connect`, the constructor calls nobody. Leaving the client's `async with` block closes it.
 
-    Besides the errors that it lists, each call may raise `PeerUnreachable` if no peer answers, `DeadlineExceeded` or
-    `PeerBusy` if the peer is overloaded, and `IdentityError` or `NotAllowed` if your token does not permit the call.
+    Besides the errors that it lists, each call may raise `PeerUnreachable` if no peer answers, `DeadlineExceeded` if
+    the peer is overloaded, and `IdentityError` or `NotAllowed` if your token does not permit the call. A call waits for
+    room at a busy peer, and raises `PeerBusy` only if there is none within its deadline.
 
     Args:
         address: The peer's `HOST:PORT`, as for `connect`.
@@ -538,6 +543,58 @@ class Job(Handle):
         async with self.stream(prompt, idle_timeout_s=idle_timeout_s, **options) as stream:
             return await stream.result()
 
+    def generate_many(
+        self, prompts: Many[Prompt], *, idle_timeout_s: float = IDLE_S, **options: Unpack[Options]
+    ) -> AsyncGenerator[Generation | MeshError]:
+        """Answer many prompts, with enough of them under way to keep the whole job busy.
+
+        Nothing is sent before you iterate, and closing the iterator cancels the requests. A prompt waits while the peer
+        is busy or your quota is used up, and goes on after the loss of a site. If stderr is a terminal, it shows a
+        progress bar.
+
+        Args:
+            prompts: Any iterable of prompts as for `generate`. It may be lazy or endless, and with the async client
+                async. It is read up to 4,096 prompts ahead, so a prompt cannot wait for an earlier result.
+            idle_timeout_s: The longest time, in seconds, in which none of the prompts gets a token or is admitted.
+            **options: The keys of `mesh.client.options.Options`, for all prompts.
+
+        Yields:
+            For each prompt, in their order, its answer or the `MeshError` that `generate` would have raised.
+
+        Raises:
+            RequestError: An option is malformed, or `prompts` is one text.
+            MeshError: The job has ended or no peer answers, so that all further prompts would fail too.
+
+        Example:
+            async for result in job.generate_many(["The sea is", "The road is"], max_tokens=8):
+                print(result if isinstance(result, Exception) else result.text)
+        """
+        all_options = {"modelfile": self.modelfile, **options}
+        generate_request(self.id, [0], all_options)  # a bad option is not the error of each prompt
+        return self._generate_many(prompts, ProgressBar("prompts", count_of(prompts)), all_options, idle_timeout_s)
+
+    async def _generate_many(
+        self, prompts: Many[Prompt], bar: ProgressBar, options: Mapping[str, Any], idle_timeout_s: float
+    ) -> AsyncGenerator[Generation | MeshError]:
+        from mesh.client.aio.batch import Batch  # late, because the blocking client starts without trio
+
+        def request_for(prompt: Prompt) -> pb.GenerateRequest:
+            return prompt_request(self.id, prompt, options, "give `generate_many` one flat list")
+
+        async with aclosing(outcomes(Batch(self.mesh, idle_timeout_s), prompts, request_for, bar)) as results:
+            async for result in results:
+                if isinstance(result, MeshError) and not isinstance(result, RequestError):
+                    await self._check_serving()
+                yield result if isinstance(result, MeshError) else result.generation()
+
+    async def _check_serving(self) -> None:
+        """Raise if the job has ended or is out of reach. A peer that is only slow to tell proves neither."""
+        failure = None
+        with suppress(DeadlineExceeded, PeerBusy):
+            failure = (await self.refresh()).failure
+        if failure is not None:
+            raise failure
+
     def stream(self, prompt: Prompt, *, idle_timeout_s: float = IDLE_S, **options: Unpack[Options]) -> Stream:
         """Generate an answer, and read it while it is being written.
 
@@ -559,7 +616,7 @@ class Job(Handle):
                 async for chunk in stream:
                     print(chunk.text, end="", flush=True)
         """
-        request = generate_request(self.id, prompt, {"modelfile": self.modelfile, **options})
+        request = prompt_request(self.id, prompt, {"modelfile": self.modelfile, **options}, "use `job.generate_many`")
         return Stream(self.mesh, request, idle_timeout_s)
 
     async def tokenize(self, prompt: Prompt) -> list[int]:
@@ -575,7 +632,7 @@ class Job(Handle):
             RequestError: The prompt is malformed.
             NotAllowed: You may not use the job.
         """
-        request = generate_request(self.id, prompt, {"modelfile": self.modelfile})
+        request = prompt_request(self.id, prompt, {"modelfile": self.modelfile}, "call `job.tokenize` for each")
         reply = await self.mesh._ask("Tokenize", request, "tokenize", PLAN_S)
         return list(reply.token_ids)
 
@@ -583,6 +640,8 @@ class Job(Handle):
         self, inputs: Inputs, *, idle_timeout_s: float = IDLE_S, **options: Unpack[EmbedOptions]
     ) -> list[list[float]]:
         """Compute embeddings.
+
+        A list may have any length. One of more than 128 inputs is sent in parts, as `generate_many` sends prompts.
 
         Args:
             inputs: One text, several texts, or several lists of token ids.
@@ -598,7 +657,7 @@ class Job(Handle):
         Example:
             sea, road = await job.embed(["The sea is calm.", "The road is long."])
         """
-        return await self._pool(pooling_request(self.id, inputs, options), idle_timeout_s)
+        return await self._pool(pooling_parts(self.id, inputs, options), idle_timeout_s)
 
     async def rerank(
         self, query: str, documents: Sequence[str], *, truncate: bool | None = None, idle_timeout_s: float = IDLE_S
@@ -607,7 +666,7 @@ class Job(Handle):
 
         Args:
             query: The text to search for.
-            documents: The texts to score.
+            documents: The texts to score, in any number.
             truncate: Whether a text that is too long is cut or refused. None cuts it only at the model's own limit.
             idle_timeout_s: The longest wait without progress, in seconds.
 
@@ -617,14 +676,26 @@ class Job(Handle):
         Raises:
             MeshError: The request was refused or the job has ended, as for `generate`.
         """
-        request = pooling_request(self.id, documents, {"truncate": truncate}, query=query)
-        return [vector[0] for vector in await self._pool(request, idle_timeout_s)]
+        parts = pooling_parts(self.id, documents, {"truncate": truncate}, query)
+        return [vector[0] for vector in await self._pool(parts, idle_timeout_s)]
 
-    async def _pool(self, request: pb.GenerateRequest, idle_timeout_s: float) -> list[list[float]]:
-        """Send a request whose results are vectors, and return them in the order of its inputs."""
-        async with Stream(self.mesh, request, idle_timeout_s) as stream:
-            await stream.result()
-            return [vector_of(output) for output in in_order(stream._collected.outputs, request)]
+    async def _pool(self, parts: Mapping[int, pb.GenerateRequest], idle_timeout_s: float) -> list[list[float]]:
+        """Send the requests of `pooling_parts`, and return their vectors in the order of the inputs."""
+        if len(parts) == 1:
+            async with Stream(self.mesh, parts[0], idle_timeout_s) as stream:
+                await stream.result()
+                return [vector_of(output) for output in in_order(stream._collected.outputs, parts[0])]
+        from mesh.client.aio.batch import Batch  # late, because the blocking client starts without trio
+
+        total = sum(len(part.inputs.items) for part in parts.values())
+        batch, bar = Batch(self.mesh, idle_timeout_s, PARTS_AT_ONCE), ProgressBar("inputs", total, total / len(parts))
+        vectors: list[list[float]] = []
+        async with aclosing(outcomes(batch, parts.values(), lambda part: part, bar)) as results:
+            async for result in results:
+                if isinstance(result, MeshError):
+                    raise renumbered(result, len(vectors))
+                vectors += map(vector_of, in_order(result.outputs, parts[len(vectors)]))
+        return vectors
 
     async def verify(self) -> list[StageVerdict]:
         """Have other sites recompute a sample of each stage. The sample holds no user's text, and the job serves on.

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import grpc
 
 from mesh.client.aio import runtime
+from mesh.client.backoff import Backoff
 from mesh.client.base import ClientBase
 from mesh.client.failover import PeerCandidates
 from mesh.client.handle import status_of, watch_ended
@@ -41,20 +42,25 @@ class FailoverClient(ClientBase):
             method: The name of the gRPC method.
             request: Its protobuf message.
             what: The name of the call in error messages.
-            deadline_s: How long each peer may take.
+            deadline_s: How long each peer may take, and how long the call waits for room at a busy one.
             anywhere: Whether the call may fail over. Pass False if it must not run twice, or concerns this one peer.
         """
         first_connection = self._connection_for(request)
         candidates = self._candidates(request, anywhere=anywhere, follows_job=False)
+        backoff = Backoff(deadline_s, self._chance_of_pauses)
         while True:
             try:
                 connection = self._connection_for(request)
                 if isinstance(request, pb.GenerateRequest):
-                    connection = await self._for_prompt(request.job, connection, candidates)
+                    connection = await for_prompt(self, request.job, connection, candidates)
+                    await runtime.meet(connection)
                     self._adopt(connection)
                 reply = await runtime.unary(connection, method, request, what, deadline_s, pings=candidates.pings)
             except MeshError as error:
-                await self._fail_over(candidates, error, first_connection)
+                if candidates.waits_after(error) and (pause_s := backoff.pause_s(error, runtime.now())) is not None:
+                    await runtime.sleep(pause_s)
+                else:
+                    await self._fail_over(candidates, error, first_connection)
             else:
                 self._learn(reply)
                 return reply
@@ -96,22 +102,6 @@ class FailoverClient(ClientBase):
         address, pause_s = candidates.next_peer()
         await runtime.sleep(pause_s)
         self._switch_to(address)
-
-    async def _for_prompt(self, job: str, connection: Connection, candidates: PeerCandidates) -> Connection:
-        """Return `connection` if its peer may get a job's prompts, or else a new one to a peer that may."""
-        if connection.address in (self._home, *self._sole_owners.get(job, ())):
-            return connection
-        until = runtime.now() + JOB_S
-        while (known := self._prompt_peers.get(job)) is None or runtime.now() > known[0] + PROMPT_PEERS_S:
-            try:
-                addresses = await _prompt_peers_by(connection, job, candidates.pings)
-                self._prompt_peers[job] = runtime.now(), addresses
-            except PeerBusy:  # many streams ask at once, and the first answer does for all
-                if runtime.now() > until:
-                    raise
-                await runtime.sleep(PROMPT_PEERS_S / 4)
-        address = candidates.for_prompt(connection.address, known[1])
-        return connection if address == connection.address else self._dial_after(connection, address)
 
     async def _fetch_jobs(self) -> list[JobStatus]:
         reply = await self._ask("Jobs", pb.JobsRequest(), "jobs")
@@ -183,6 +173,23 @@ class FailoverClient(ClientBase):
             if runtime.now() > until:
                 raise silent(self.address, f"the state of job {job}", deadline_s)
             await runtime.sleep(POLL_S)
+
+
+async def for_prompt(client: ClientBase, job: str, connection: Connection, candidates: PeerCandidates) -> Connection:
+    """Return `connection` if its peer may get a job's prompts, or else a new one to a peer that may."""
+    if connection.address in (client._home, *client._sole_owners.get(job, ())):
+        return connection
+    until = runtime.now() + JOB_S
+    while (known := client._prompt_peers.get(job)) is None or runtime.now() > known[0] + PROMPT_PEERS_S:
+        try:
+            addresses = await _prompt_peers_by(connection, job, candidates.pings)
+            client._prompt_peers[job] = runtime.now(), addresses
+        except PeerBusy:  # many streams ask at once, and the first answer does for all
+            if runtime.now() > until:
+                raise
+            await runtime.sleep(PROMPT_PEERS_S / 4)
+    address = candidates.for_prompt(connection.address, known[1])
+    return connection if address == connection.address else client._dial_together(connection, address, runtime.now())
 
 
 async def read_messages(connection: Connection, method: str, request: pb.LogsRequest) -> AsyncGenerator[Any]:

@@ -1,13 +1,15 @@
 """How the async client waits: with trio in a trio task, and with asyncio in any other.
 
-gRPC's own asyncio version does not run under trio, so both use the threaded version through a bridge. anyio would not
-save the second bridge: it calls into a loop from a thread only by blocking that thread, which here would be gRPC's.
+Calls run in the thread of `mesh.rpc.loop`, and each library has a bridge to that. anyio would not save the second
+bridge: it calls into a loop from a thread only by blocking that thread, in which all other calls wait.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -18,10 +20,13 @@ from mesh.rpc import client_bridge as trio_bridge
 from mesh.rpc.patience import STEADY, Pings
 
 if TYPE_CHECKING:
+    from concurrent.futures import Future
+
     from mesh.errors import MeshError
     from mesh.rpc.channel import Connection
 
 type ReplyStream = trio_bridge.ReplyStream[Any] | asyncio_bridge.ReplyStream
+type Many[T] = Iterable[T] | AsyncIterable[T]
 
 
 def now() -> float:
@@ -35,6 +40,24 @@ async def sleep(seconds: float) -> None:
         await trio.sleep(seconds)
     else:
         await asyncio.sleep(seconds)
+
+
+async def wait_for(future: Future[None]) -> None:
+    """Wait until another thread has completed the future."""
+    bridged = trio_bridge.wait_for if in_trio_task() else asyncio_bridge.wait_for
+    await bridged(future)
+
+
+def reader(items: Many[Any], end: object) -> Callable[[], Awaitable[Any]]:
+    """Return a function that gives the next item at each call, and then `end`."""
+    if isinstance(items, AsyncIterable):
+        return partial(anext, aiter(items), end)
+    iterator = iter(items)
+
+    async def read() -> Any:
+        return next(iterator, end)
+
+    return read
 
 
 async def meet(connection: Connection) -> None:

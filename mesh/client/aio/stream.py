@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Self
 import grpc
 
 from mesh.client.aio import runtime
+from mesh.client.aio.calls import for_prompt
+from mesh.client.backoff import Backoff
 from mesh.errors import JobFailed, MeshError, RequestError
 from mesh.protocol.values import Chunk, Collected, Generation
 from mesh.rpc.errors import Silence, silent
@@ -16,7 +18,7 @@ from mesh.sampling import SamplingParams
 from mesh.wire.v1 import mesh_pb2 as pb
 
 if TYPE_CHECKING:
-    from mesh.client.aio.calls import FailoverClient
+    from mesh.client.base import ClientBase
     from mesh.rpc.channel import Connection
 
 
@@ -32,7 +34,7 @@ class Stream(AsyncIterator[Chunk]):
         idle_timeout_s: The longest wait for a token, in seconds.
     """
 
-    def __init__(self, mesh: FailoverClient, request: pb.GenerateRequest, idle_timeout_s: float) -> None:
+    def __init__(self, mesh: ClientBase, request: pb.GenerateRequest, idle_timeout_s: float) -> None:
         self._mesh = mesh
         self._connection = mesh._connection_for(request)
         self._request = mesh._identified(request)
@@ -40,6 +42,7 @@ class Stream(AsyncIterator[Chunk]):
         self._idle_timeout_s = idle_timeout_s
         #: The deadline of the chunk that the reader waits for.
         self._until = runtime.now() + idle_timeout_s
+        self._backoff = Backoff(idle_timeout_s, mesh._chance_of_pauses)
         self._collected = Collected(SamplingParams.unpack(request.sampling).seed)
         self._replies: runtime.ReplyStream | None = None
         self._is_open = True
@@ -86,16 +89,16 @@ class Stream(AsyncIterator[Chunk]):
 
     async def __anext__(self) -> Chunk:
         # Each chunk has one deadline. An empty event only shows that the peer is alive, and does not move it. An event
-        # that reports the workers' progress, or what the job waits for, does.
+        # with a vector, with the workers' progress, or with what the job waits for, does.
         self._until = runtime.now() + self._idle_timeout_s
         while (event := await self._next_event()) is not None:
             chunk = self._collected.add(event)
-            if chunk is not None:
-                return chunk
             if event.waiting_for:
                 self.on_waiting(event.waiting_for)
-            if event.working or event.waiting_for:
-                self._until = runtime.now() + self._idle_timeout_s
+            if chunk is not None or event.working or event.waiting_for or event.HasField("output"):
+                self._note_progress()
+            if chunk is not None:
+                return chunk
         was_cut_short = self._is_open and not self._collected.finish_reason
         was_cancelled = was_cut_short and self._replies is not None and self._replies.is_closed
         self.close()
@@ -106,15 +109,32 @@ class Stream(AsyncIterator[Chunk]):
             raise JobFailed(f"the stream of job {self._request.job} ended after {tokens} tokens without a reason")
         raise StopAsyncIteration
 
+    def _note_progress(self) -> None:
+        self._until = runtime.now() + self._idle_timeout_s
+        self._backoff.reset()
+
+    def _deadline(self) -> float:
+        """Return when the wait for a chunk ends."""
+        return self._until
+
+    def _pause_if_busy_s(self, error: MeshError) -> float | None:
+        """Return the seconds after which to ask a busy peer again, or None if `error` is not to be waited out."""
+        pause_s = self._backoff.pause_s(error, runtime.now()) if self._candidates.waits_after(error) else None
+        # The last attempt needs time for its answer: PeerBusy tells the caller more than a timeout.
+        return pause_s if pause_s is not None and runtime.now() + 2 * pause_s < self._until else None
+
     async def _next_event(self) -> pb.GenerateEvent | None:
         """Wait for the next event, from whichever peer answers. Returns None if the stream has ended or is closed."""
         while self._is_open:
             if self._replies is None:
                 await self._send(self._connection)
                 continue
+            until = self._deadline()
             try:
-                event: pb.GenerateEvent | None = await self._replies.receive(max(self._until - runtime.now(), 0.0))
+                event: pb.GenerateEvent | None = await self._replies.receive(max(until - runtime.now(), 0.0))
             except TimeoutError:
+                if self._deadline() > until:
+                    continue
                 self.close()
                 raise silent(self._connection.address, "the next token", self._idle_timeout_s) from None
             except grpc.RpcError as rpc_error:
@@ -135,7 +155,7 @@ class Stream(AsyncIterator[Chunk]):
             self._request.received[:] = self._collected.token_ids  # the next peer resumes after these
         while self._is_open:
             try:
-                connection = await self._mesh._for_prompt(self._request.job, connection, self._candidates)
+                connection = await for_prompt(self._mesh, self._request.job, connection, self._candidates)
                 self._replies = await runtime.open_stream(
                     connection, "Generate", self._request, pings=self._candidates.pings
                 )
@@ -149,15 +169,21 @@ class Stream(AsyncIterator[Chunk]):
 
     async def _next_connection(self, error: MeshError) -> Connection:
         """Return a connection to the next peer after `error`. If none is left, close the stream and raise."""
+        if (pause_s := self._pause_if_busy_s(error)) is not None:
+            if not self._collected.token_ids:  # a peer may keep the refusal under the request's id
+                self._request.ClearField("request")
+                self._mesh._identified(self._request)
+            await runtime.sleep(pause_s)
+            return self._connection
         if not self._candidates.should_retry(error, runtime.now()):
             self.close()
             raise await runtime.explained(self._connection, self._candidates.final_error(error)) from None
-        if isinstance(error, Silence) and runtime.now() > self._until:
+        if isinstance(error, Silence) and runtime.now() > self._deadline():
             self.close()
             raise silent(self._connection.address, "the next token", self._idle_timeout_s) from None
         address, pause_s = self._candidates.next_peer()
         await runtime.sleep(pause_s)
-        return self._mesh._dial_after(self._connection, address)
+        return self._mesh._dial_together(self._connection, address, runtime.now())
 
     async def __aenter__(self) -> Self:
         return self

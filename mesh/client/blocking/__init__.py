@@ -1,6 +1,6 @@
 """The client for scripts, which `import mesh` gives you. Each call waits for its answer.
 
-`api`, `calls` and `stream` are generated from `mesh.client.aio`: see `mesh.client`.
+`api`, `calls`, `many` and `stream` are generated from `mesh.client.aio`: see `mesh.client`.
 """
 
 from mesh.client.blocking.api import Job, Mesh, connect, submit

@@ -105,7 +105,7 @@ def test_the_official_clients_embed_at_a_peer_that_does_not_own_the_job(fleet, d
 @pytest.mark.parametrize(
     ("call", "words"),
     [
-        (lambda job: job.embed([]), "1 to 2048 inputs"),
+        (lambda job: job.embed([]), "at least one input"),
         (lambda job: job.embed(["x", ""]), "input 1 is empty"),
         (lambda job: job.embed([[1], [10**6]]), "input 1: token id 1000000 is unknown"),
         (lambda job: job.embed("x", pooling="max"), "pooling must be one of"),

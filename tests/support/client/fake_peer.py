@@ -105,7 +105,7 @@ class FakePeer(mesh_pb2_grpc.MeshServicer):
     def Plan(self, request: pb.JobSpec, context: Any) -> pb.Document:
         self.submitted.append(request)
         if request.model == "too/big":
-            _abort(context, PlanError("no plan for too/big: memory: needs 9 GiB,\n 1 GiB available, 8 GiB missing"))
+            abort(context, PlanError("no plan for too/big: memory: needs 9 GiB,\n 1 GiB available, 8 GiB missing"))
         return pb.Document(json=json.dumps(PLAN.to_dict()))
 
     def Submit(self, request: pb.JobSpec, context: Any) -> pb.JobStatus:
@@ -113,9 +113,9 @@ class FakePeer(mesh_pb2_grpc.MeshServicer):
         if request.model == "lost/answer":
             context.abort(grpc.StatusCode.UNAVAILABLE, "as gRPC says it where the peer is gone")
         if request.model == "no/model":
-            _abort(context, ModelError("no model 'no/model': neither a folder nor known to the hub"))
+            abort(context, ModelError("no model 'no/model': neither a folder nor known to the hub"))
         if request.model.endswith("large/model") and self.jobs:
-            _abort(context, PlanError("no plan for large/model: memory: job-1 holds it"))
+            abort(context, PlanError("no plan for large/model: memory: job-1 holds it"))
         if request.model == "served/model" and not request.alone and self.jobs:
             status = pb.JobStatus()
             status.CopyFrom(next(iter(self.jobs.values())))
@@ -149,7 +149,7 @@ class FakePeer(mesh_pb2_grpc.MeshServicer):
         self.watched.set()
         if status.model == "busy/watch":
             self._advance(status.job, "ready", loaded=3)
-            _abort(context, PeerBusy("as many watchers as it can"))
+            abort(context, PeerBusy("as many watchers as it can"))
         named = pb.JobStatus(prompt_peers=pb.PromptPeers(addresses=self.prompt_peers or [self.address]))
         named.MergeFrom(status)
         yield named
@@ -267,7 +267,7 @@ class FakePeer(mesh_pb2_grpc.MeshServicer):
 
     def _known(self, job: str, context: grpc.ServicerContext) -> pb.JobStatus:
         if job not in self.jobs:
-            _abort(context, JobNotFound(f"no job {job!r} here: `mesh ps` lists what there is"))
+            abort(context, JobNotFound(f"no job {job!r} here: `mesh ps` lists what there is"))
         return copy.deepcopy(self.jobs[job])
 
     def _status(
@@ -280,7 +280,8 @@ class FakePeer(mesh_pb2_grpc.MeshServicer):
         )  # fmt: skip
 
 
-def _abort(context: Any, error: MeshError) -> None:
+def abort(context: Any, error: MeshError) -> None:
+    """End a call with this error, as a real peer does."""
     code, details, metadata = ending(error)
     context.set_trailing_metadata(metadata)
     context.abort(code, details)
