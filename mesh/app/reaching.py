@@ -114,5 +114,5 @@ class PeerDialer:
     def passing_on(self, site: str, caller: Caller, proof: str) -> Credentials:
         """The credentials for forwarding a user's call to another site."""
         if isinstance(self._proofs, Cluster):
-            return replace(self._proofs.passing_on(site, caller, proof), proxy=self._proxy)
+            return replace(self._proofs.passing_on(site, caller, proof), proxy=self._proxy, per_call=True)
         return self._proofs.passing_on(self._view.own_address(site))

@@ -58,17 +58,20 @@ class Credentials:
     proxy: str = ""
     #: The round trip to the peer in seconds; 0 if it is not known.
     rtt_s: float = 0.0
+    #: Whether the caller adds the credential to each call, so that several users can share a channel.
+    per_call: bool = False
 
     def channel(self, address: str, options: list[tuple[str, Any]]) -> grpc.Channel:
         """Open a gRPC channel to `address`: TLS if a CA certificate is set, otherwise plaintext.
 
-        A TLS channel adds the credential to each call. On a plaintext one, the caller must pass `metadata()`.
+        A TLS channel adds the credential to each call, unless that is `per_call`. The caller passes `metadata()`.
         """
         target, options = channel_target(self.at or address, options, self.proxy)
         both = None
         if self.authority is not None:
-            tls = grpc.ssl_channel_credentials(root_certificates=self.certificate or self.authority)
-            both = grpc.composite_channel_credentials(tls, grpc.metadata_call_credentials(_Proof(self.proof)))
+            both = grpc.ssl_channel_credentials(root_certificates=self.certificate or self.authority)
+            if not self.per_call:
+                both = grpc.composite_channel_credentials(both, grpc.metadata_call_credentials(_Proof(self.proof)))
             options = [*options, ("grpc.ssl_target_name_override", self.server)]
         return open_channel(target, options, both)
 
@@ -77,8 +80,8 @@ class Credentials:
         return "" if self.proxy else numeric_target(split_ticket(self.at or address)[1])
 
     def metadata(self) -> tuple[tuple[str, str], ...]:
-        """Return the metadata for a call. Empty over TLS, where the channel adds it after verifying the peer."""
-        proof = self.proof() if self.authority is None else ""
+        """Return the metadata for a call. Empty if the channel adds the credential."""
+        proof = self.proof() if self.authority is None or self.per_call else ""
         return ((AUTHORIZATION, proof),) if proof else ()
 
 
