@@ -65,9 +65,9 @@ class NetworkModel:
         """The paths that were asked for. The searches' inner loops read a plain dict faster than `paths`."""
         return {}
 
-    def trip_s(self, first: str, last: str, *, is_one_site: bool) -> float:
+    def trip_s(self, first: str, last: str) -> float:
         """See `topology.network.trips.Trips.seconds`."""
-        return 0.0 if self.trips is None else self.trips.seconds(first, last, is_one_site=is_one_site)
+        return 0.0 if self.trips is None else self.trips.seconds(first, last)
 
     def are_within(self, sites: Collection[str], rtt_s: float) -> bool:
         """Whether every two of these sites were measured to have a shorter round trip."""

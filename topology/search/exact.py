@@ -238,7 +238,7 @@ class Exact:
     def _trip_s(self, state: Vector) -> float:
         """The shortest trip that a ring on a set of devices may have."""
         sites = self._sites_of(state)
-        return min(self.network.trip_s(site, site, is_one_site=len(sites) == 1) for site in sites)
+        return min(self.network.trip_s(site, site) for site in sites)
 
     def breadth(self, state: Vector) -> int:
         """The number of sites that a set of devices spans. `state` counts the devices of each kind."""

@@ -90,17 +90,17 @@ class SearchPass:
             if path.reachable and home_s <= self.limit_s:
                 # The first token is delivered before it returns to the first stage.
                 passes_s = work.passes * assembler.hop_s(source, target, TOKEN_BYTES)
-                trip_s = self._trip_s(target, source, is_one_site=source == target)
+                trip_s = self._trip_s(target, source)
                 closing[i, j] = home_s if self.combine is np.maximum else passes_s + trip_s
         return hop, closing
 
-    def _trip_s(self, first: str, last: str, *, is_one_site: bool) -> float:
-        return self.exact.network.trip_s(first, last, is_one_site=is_one_site) if self.work.prompt_tokens else 0.0
+    def _trip_s(self, first: str, last: str) -> float:
+        return self.exact.network.trip_s(first, last) if self.work.prompt_tokens else 0.0
 
     def _alone_s(self, vector: Vector, site: int, seconds: Times) -> float:
         """The cost of a plan whose only stage is this group, with its rank 0 at `site`."""
         name = self.exact.sites[site]
-        return float(seconds[-1]) + self._trip_s(name, name, is_one_site=self.exact.breadth(vector) == 1)
+        return float(seconds[-1]) + self._trip_s(name, name)
 
     def _tables(self, *, first: bool, last: bool) -> list[tuple[Vector, list[tuple[int, int, Array]]]]:
         """List the usable device groups, each with its stage times for every choice of rank 0.

@@ -425,7 +425,7 @@ class Assembler:
             ),
             first_token_s=first_token_s,
             batching=self.batching,
-            trip_s=self.network.trip_s(rank0s[0], rank0s[-1], is_one_site=len(sites) == 1),
+            trip_s=self.network.trip_s(rank0s[0], rank0s[-1]),
             prompt_s=first_token_s if is_usual_prompt else prefill(self.request)[0],
             passes=self.request.passes,
             is_close=self.network.are_within(sites, CLOSE_RTT_S),
