@@ -31,9 +31,9 @@ from mesh.cli.tables import say, table
 from mesh.daemon.http.middleware import AuthMiddleware
 from mesh.daemon.http.openai import OpenAI
 from mesh.daemon.http.server import serve
-from mesh.daemon.owner.requests.manager import HEARTBEAT_S
 from mesh.daemon.services.open_calls import OpenCalls
 from mesh.daemon.services.slots import Slots
+from mesh.daemon.serving.manager import HEARTBEAT_S
 from mesh.daemon.trust.guard import Caller, Guard
 from mesh.errors import NotAllowed
 from mesh.frontend.bodies import read

@@ -42,6 +42,7 @@ from mesh.daemon.host.weights.holdings import HELD
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.host.workers import WorkerPool
 from mesh.daemon.jobs.appointments import Appointments
+from mesh.daemon.jobs.helpers import HelperCall, Helpers
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.protected import ProtectedJobs
 from mesh.daemon.jobs.rights import User
@@ -50,9 +51,6 @@ from mesh.daemon.network.measuring import LinkMeasurer
 from mesh.daemon.network.nat.paths import Switching
 from mesh.daemon.network.relaying import RelayManager
 from mesh.daemon.network.view import MeshView
-from mesh.daemon.owner.direct.delegation import Delegator
-from mesh.daemon.owner.direct.rings import DirectRings
-from mesh.daemon.owner.helpers import HelperCall, Helpers
 from mesh.daemon.owner.registry import Registry, Serves
 from mesh.daemon.owner.restart.keeper import JobKeeper
 from mesh.daemon.owner.restart.listed import ListedModels
@@ -68,9 +66,11 @@ from mesh.daemon.services.mesh_service import MeshServicer, Read
 from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.daemon.services.peer_service import PeerServicer, Ticketing
 from mesh.daemon.services.server import Service
+from mesh.daemon.serving.servers import JobServers
 from mesh.daemon.trust.cluster import Cluster
 from mesh.daemon.trust.guard import Guard
 from mesh.devices.local import LocalDevice
+from mesh.errors import NotAllowed
 from mesh.gossip import Gossip
 from mesh.gossip.membership.absent import KnownSite
 from mesh.names.folders import find_models
@@ -138,7 +138,7 @@ class Surroundings:
 class ControlPlane:
     """Builds and connects the components of a peer's control plane. Each depends on the earlier ones:
 
-        service -> view -> relaying, measuring -> registry -> peer -> any_job, owner, successor, keeper -> listed
+        service -> view -> relaying, measuring -> registry, servers -> peer -> any_job, owner, successor, keeper
 
     Where an earlier component calls a later one, it does so through a method of this class.
     """
@@ -240,19 +240,18 @@ class ControlPlane:
             is_open=lambda: s.cluster is not None and s.cluster.identity.policy.is_open,
             has_identity=s.cluster is not None,
         )
-        self.delegator = Delegator(
-            self.registry, self.view, lambda other, request: self.view.remote(other).delegate(request)
-        )
-        self.direct = DirectRings(
+        self.servers = self.service.servers = JobServers(
             site,
-            self.service,
             self.view,
+            self.service,
             self.helpers,
-            s.nursery,
-            adopt=s.adopt,
+            s.nursery.start_soon,
+            find_model=self._find_model,
+            claim=self._claim,
             is_open=self.registry.is_open,
-            token_hex=s.token_hex,
+            has_identity=s.cluster is not None,
         )
+        self.registry.on_give_up = self.servers.disown
         self.peer = Peer(
             wall=s.wall,
             config=config,
@@ -294,12 +293,14 @@ class ControlPlane:
             self.peer.elsewhere,
             reaching.passing_on,
             has_identity=s.cluster is not None,
-            direct=self.direct,
+            servers=self.servers,
+            token_hex=s.token_hex,
             restart_wait_s=config.restart_wait_s,
             failed=partial(read_failures, gossip),
             protected=self.protected,
             cache_salt=s.prefixes.salt if s.prefixes else lambda user: b"",
         )
+        self.service.on_reroute = self.any_job.reroute
         #: Resolves the names of models; None in a simulation, which has no files.
         self.directory: ModelDirectory | None = None
         if weights is not None:
@@ -401,7 +402,6 @@ class ControlPlane:
             owner=self.owner,
             state_ticket=s.state_ticket,
             modelfiles=None if self.directory is None else self.directory.modelfiles,
-            direct=self.direct,
             dial_back=None if s.switch is None else s.switch.dial_back,
         )
         return [
@@ -442,7 +442,6 @@ class ControlPlane:
         nursery.start_soon(self.service.run)
         nursery.start_soon(self.power.run)
         nursery.start_soon(self.owner.run)
-        nursery.start_soon(self.delegator.run)
         if self.directory is not None:
             nursery.start_soon(self.directory.run)
             nursery.start_soon(self.directory.modelfiles.run, partial(gossip.events, "jobs", HELD, POWER))
@@ -458,7 +457,7 @@ class ControlPlane:
 
     def needs_machine(self) -> bool:
         """Whether the system's idle timer has to wait: the site has work, or wakes and stops others."""
-        work = chain(self._work(), work_of_peer(self.registry, self.any_job.requests))
+        work = chain(self._work(), work_of_peer(self.registry, self.any_job.entry.requests))
         return bool(self._around.config.wake) or any(reason not in ("", IN_USE) for reason in work)
 
     def _live_jobs(self) -> set[str]:
@@ -471,7 +470,7 @@ class ControlPlane:
         yield from work_of_devices(config.site, self.load, self.peer.all_jobs())
         yield from (work() for work in self.other_work)
         if config.sleep_command:
-            yield from work_of_peer(self.registry, self.any_job.requests)
+            yield from work_of_peer(self.registry, self.any_job.entry.requests)
             if self.peer.pause_status() == {"paused": True, "paused_for": ""}:
                 yield IN_USE
 
@@ -489,7 +488,6 @@ class ControlPlane:
         self.owner.appoint_for_new_jobs()
         self.peer.publish_jobs()
         self.keeper.note_change()
-        self.delegator.notify()
         self.any_job.refresh_owners()
         if self.directory is not None:
             self.directory.modelfiles.note_change()
@@ -504,6 +502,16 @@ class ControlPlane:
         if self.directory is not None:  # a stored job comes back before the first scan of `model_stores`
             await self.directory.first_scan.wait()
         return await self._around.inspect(model)
+
+    async def _find_model(self, job: str, model: str, info: ModelInfo, offer: bytes) -> ModelInfo:
+        own = self.registry.get(job).info if job in self.registry else None
+        return own or await self._around.adopt(model, info, offer)
+
+    async def _claim(self, request: peer_pb2.ConfigureRequest) -> None:
+        epoch = request.title
+        if not self._around.appointments.prove(request.job, epoch.owner, list(epoch.appointments)):
+            raise NotAllowed(f"{epoch.owner} is not the owner of job {request.job}, nor an appointed successor")
+        await self.service.check_holder(peer_pb2.PreVoteRequest(job=request.job, epoch=epoch))
 
     async def _displace(self, request: peer_pb2.DisplaceRequest) -> None:
         await self.registry.evict(request)

@@ -217,7 +217,7 @@ async def open_helpers(open_process: OpenProcess) -> AsyncIterator[HelperCalls]:
 class HelperCalls:
     """The callable that runs operations such as tokenising and planning in the pools of helper subprocesses.
 
-    Implements `mesh.daemon.owner.helpers.HelperCall`.
+    Implements `mesh.daemon.jobs.helpers.HelperCall`.
     """
 
     def __init__(self, pools: Mapping[str, HelperPool], nursery: trio.Nursery) -> None:

@@ -627,4 +627,6 @@ def _published(job: OwnedJob, used_s: float | None = None) -> PublishedJob:
         fallbacks=tuple((each.lost, each.needed_bytes, each.is_for_goal) for each in job.fallback_memory),
         survival=job.survival.line[:MAX_WAITING_CHARACTERS] if job.survival else "",
         observed=job.observed,
+        addresses=() if job.ended else job.addresses,
+        addresses_version=job.addresses_version,
     )

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import AsyncIterable, Iterable, Iterator, Mapping, Sequence, Set, Sized
 from typing import Any, Final
 
-from mesh.errors import MeshError, RequestError
+from mesh.errors import RequestError
 from mesh.protocol.options import generate_request
-from mesh.protocol.pooling import pooling_request
+from mesh.protocol.pooling import pooling_request, renumbered
 from mesh.wire.v1 import mesh_pb2 as pb
 
 #: The most inputs in one part of a list, and the characters or tokens after which a part ends.
@@ -50,11 +49,6 @@ def pooling_parts(
         except RequestError as error:
             raise renumbered(error, first) from None
     return parts
-
-
-def renumbered(error: MeshError, first: int) -> MeshError:
-    """Return the error of a part that begins at the index `first`, naming an input by its place in the whole list."""
-    return error.reworded(re.sub(r"^input (\d+)", lambda found: f"input {first + int(found[1])}", str(error)))
 
 
 def _bounds(items: Sequence[object]) -> Iterator[tuple[int, int]]:

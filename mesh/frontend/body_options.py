@@ -96,7 +96,7 @@ class TextFields(BaseModel):
         return cls.model_validate({name: extra.pop(name) for name in cls.model_fields if name in extra})
 
     def options(self, *, chat: bool) -> mesh_pb2.TextOptions:
-        """Return the `TextOptions` for the job's owner. Raises RequestError."""
+        """Return the `TextOptions` for a ring's server. Raises RequestError."""
         variables, effort = (self._variables(), self._effort()) if chat else ({}, "")
         return mesh_pb2.TextOptions(
             template_json=json.dumps(variables) if variables else "",

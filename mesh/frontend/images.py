@@ -1,4 +1,4 @@
-"""Prepares the images of a chat for a job's owner: checks their files, and puts their tokens into the prompt."""
+"""Prepares the images of a chat for a ring's server: checks their files, and puts their tokens into the prompt."""
 
 from __future__ import annotations
 

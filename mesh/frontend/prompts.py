@@ -1,4 +1,4 @@
-"""Prepares a request for a job's owner: renders the chat template, tokenises, and builds the sampling parameters."""
+"""Prepares a request for a ring's server: renders the chat template, tokenises, and builds the sampling parameters."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from mesh.wire.v1 import mesh_pb2
 
 #: ollama's least `num_ctx`. It leaves an input some text beside its special tokens.
 _LEAST_NUM_CTX = 4
-#: The most log probabilities for one prompt, including those of the top tokens: 4 MB on their way to the owner.
+#: The most log probabilities for one prompt, including those of the top tokens: 4 MB on their way to the server.
 MAX_PROMPT_LOGPROBS = 1 << 18
 
 

@@ -1,9 +1,9 @@
 """Admission order of waiting requests, and how much KV cache a request is expected to need. Pure.
 
-Requests wait in two queues. The owner's queue holds requests for which the KV caches have no capacity yet: from there a
-request can still go to another replica, and a recovery need not restart it. The first stage's queue holds preempted
-requests, and requests that arrived while running ones grew. Both queues count KV cache positions, and both use this
-order.
+Requests wait in two queues, which both count KV cache positions. That of the ring's server holds requests for which the
+KV caches have no capacity yet (`mesh.daemon.serving.fair_queue`): from there a request can still go to another replica,
+and a recovery need not restart it. The first stage's queue, which has this order, holds preempted requests, and
+requests that arrived while running ones grew.
 """
 
 from __future__ import annotations

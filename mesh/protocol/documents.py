@@ -403,6 +403,10 @@ class Timings(PassTimings, total=False):
     waiting_s: float
     #: The passes through the ring. Those with draft tokens overlap, so accepted drafts need not lower it.
     turns: int
+    #: How many of the passes had draft tokens.
+    drafts: int
+    #: The id of the ring that has answered.
+    ring: str
     recoveries: int
     pauses: list[Pause]
     #: Whether the tokens are sure to be those of a run without recoveries.

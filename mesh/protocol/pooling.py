@@ -1,11 +1,12 @@
 """Requests whose results are vectors and not tokens: embeddings, and a reranker's scores. Pure.
 
-One `GenerateRequest` carries all inputs. Its owner runs each as a prompt, the last stage pools the final hidden states,
+One `GenerateRequest` carries all inputs. A server runs each as a prompt, the last stage pools the final hidden states,
 and one event for each input brings the vector back, in any order.
 """
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Mapping, Sequence
 from typing import Final, TypedDict
@@ -97,3 +98,8 @@ def in_order[T](results: Mapping[int, T], request: pb.GenerateRequest) -> list[T
         return [results[index] for index in range(len(request.inputs.items))]
     except KeyError as missing:
         raise MeshError(f"job {request.job} gave no result for input {missing}") from None
+
+
+def renumbered(error: MeshError, first: int) -> MeshError:
+    """Return the error of a part that begins at the index `first`, naming an input by its place in the whole list."""
+    return error.reworded(re.sub(r"^input (\d+)", lambda found: f"input {first + int(found[1])}", str(error)))

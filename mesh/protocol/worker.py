@@ -85,7 +85,7 @@ class WorkerRequest:
     undrafted: bool = False
     #: The images of the prompt, in order.
     images: tuple[PromptImage, ...] = ()
-    #: The secret from which the keys of the disk tier are derived (`mesh.daemon.owner.requests.cache_keys`), or empty.
+    #: The secret from which the keys of the disk tier are derived (`mesh.daemon.serving.cache_keys`), or empty.
     cache_key: bytes = field(default=b"", repr=False, compare=False)
 
     @property

@@ -14,8 +14,8 @@ from mesh.daemon.host.worker_cache import IDLE_S, LEASE_S
 from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.crashes import Suspect
 from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.owner.requests import quarantine
 from mesh.daemon.owner.succession.claims import own_claim
+from mesh.daemon.serving import quarantine
 from mesh.errors import (
     DeadlineExceeded,
     IdentityError,

@@ -137,7 +137,7 @@ class Planner:
     async def __call__(self, request: HelperRequest[Any]) -> Mapping[str, Any]:
         """Run a helper process's operation, such as planning, inline and return its answer.
 
-        Prompts and answers are only token ids here, without text. See `mesh.daemon.owner.helpers.HelperCall`.
+        Prompts and answers are only token ids here, without text. See `mesh.daemon.jobs.helpers.HelperCall`.
         """
         if self.local_bandwidths and isinstance(request, MakePlan | RestoreGoal | SpreadLayers | FindMirrors):
             request = structs.replace(request, snapshot=self._with_interconnects(request.snapshot))

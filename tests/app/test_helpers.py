@@ -15,7 +15,7 @@ from tokenizers.pre_tokenizers import WhitespaceSplit
 
 from mesh.app.helpers import SIZES, HelperCalls, HelperPool
 from mesh.common.fair_limiter import working_for
-from mesh.daemon.owner.helpers import Helpers
+from mesh.daemon.jobs.helpers import Helpers
 from mesh.errors import DeadlineExceeded, PeerBusy, RequestError, WorkerError
 from mesh.frontend.calls import DecodeBatch, DecodeTokens, OpenTokenizer, PreparePrompt, ReadBody
 from mesh.frontend.operations import HelperOperations

@@ -10,6 +10,8 @@ import pytest
 
 import mesh
 from mesh.app.enrolment import _ask
+from mesh.common.codec import encode
+from mesh.daemon.serving.messages import Configure, Failure, JobConfig, RingConfig
 from mesh.daemon.trust.cluster import Cluster
 from mesh.errors import IdentityError, NotAllowed, RequestError, WorkerError
 from mesh.identity.certificate import from_pem
@@ -91,9 +93,10 @@ def prepare(job, memory_bytes):
     return peer_pb2.PrepareRequest(job=job, epoch=epoch("nyc"), device="cpu0", assignment=packed)
 
 
-def start(job, owner):
-    options = {"tokens": [1], "prompt_tokens": 1, "max_tokens": 9}
-    return peer_pb2.StartRequest(job=job, epoch=epoch(owner), device="cpu0", request=f"{job}.1", **options)
+def configure(job, owner):
+    """A configuration that would end the job's requests."""
+    config = JobConfig("1", (RingConfig(job, "nyc"),), ended=Failure("job-cancelled", "stolen"))
+    return peer_pb2.ConfigureRequest(job=job, title=epoch(owner), config=encode(Configure(2**30, config)))
 
 
 def attacks(job):
@@ -103,8 +106,12 @@ def attacks(job):
         ("Release", peer_pb2.ReleaseRequest(job=job, epoch=epoch("x", 2**63)), RequestError),
         ("Release", peer_pb2.ReleaseRequest(job=job, epoch=epoch("nyc")), None),
         ("Events", peer_pb2.EventsRequest(job=job, epoch=epoch("fra")), NotAllowed),
-        ("Start", start(job, "fra"), NotAllowed),
-        ("Start", start(job, "nyc"), WorkerError),
+        ("Configure", configure(job, "fra"), NotAllowed),
+        ("Configure", configure(job, "nyc"), mesh.MeshError),
+        ("Reports", peer_pb2.ReportsRequest(job=job, owner="fra", session="1"), NotAllowed),
+        ("Reports", peer_pb2.ReportsRequest(job=job, owner="nyc", session="1"), WorkerError),
+        ("Results", peer_pb2.ResultsRequest(job=job, counter=1, holder="fra"), mesh.MeshError),
+        ("Reroute", peer_pb2.RerouteRequest(job=job, owner="nyc", version=99, rings=[{"id": job}]), None),
         ("Prepare", prepare(job, -(10**12)), RequestError),
         ("Displace", peer_pb2.DisplaceRequest(job=job, by="x", priority=100, owner="nyc"), mesh.MeshError),
         ("Displace", peer_pb2.DisplaceRequest(job=job, by="x", priority=100, owner="fra"), NotAllowed),

@@ -55,7 +55,7 @@ def job_of(peer, model):
     return peer.job(status.id)
 
 
-def test_a_replica_joins_a_queue_and_answers_its_own_site_without_the_owner(fleet):
+def test_a_replica_joins_a_queue_and_answers_its_own_site(fleet):
     def ask(number):
         return complete(fleet, "lee", SMALL, f"{number:03}" * 40)
 
@@ -63,15 +63,9 @@ def test_a_replica_joins_a_queue_and_answers_its_own_site_without_the_owner(flee
         list(pool.map(ask, range(32)))
         return job.refresh().plan.replicas
 
-    def through_owner():
-        lines = httpx.get(f"http://{fleet.http_address('kim')}/metrics").text.splitlines()
-        (count,) = (line for line in lines if "request_recoveries_count" in line)
-        return count
-
-    def is_direct():
-        before = through_owner()
+    def is_answered_at_the_replica():
         assert complete(fleet, "lee", SMALL, "123") == expected
-        return through_owner() == before
+        return kim.describe(job.id)["requests"][0]["stages"][0]["device"] == "lee/cpu0"
 
     expected = complete(fleet, "kim", SMALL, "123")
     with mesh.connect(fleet.address("kim")) as kim, ThreadPoolExecutor(16) as pool:
@@ -79,7 +73,7 @@ def test_a_replica_joins_a_queue_and_answers_its_own_site_without_the_owner(flee
         assert job.plan.sites == ("kim",)
         until(has_replica)
         assert [each.ring for each in job.plan.replicas] == [("lee",)]
-        until(is_direct)
+        until(is_answered_at_the_replica)
 
 
 def test_a_request_splits_a_model_that_no_site_holds(fleet):

@@ -4,7 +4,7 @@ import pytest
 
 from mesh.common.prefix_folder import PrefixFolder
 from mesh.daemon.host.prefixes import PIECE_BYTES, SitePrefixes
-from mesh.daemon.owner.deployment.nearby_prefixes import StoredEntry, lacking
+from mesh.daemon.serving.nearby_prefixes import StoredEntry, lacking
 from mesh.errors import RequestError
 from mesh.protocol.disk_keys import KV, KeyChain, name_of
 from mesh.worker.ring.disk.store import EntryStore

@@ -1,4 +1,4 @@
-"""Tokens that are queued together reach an owner that asks for it as one event, and nothing changes its place."""
+"""Tokens that are queued together reach the ring's server as one event, and nothing changes its place."""
 
 import math
 
@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from mesh.daemon.host.event_batches import MAX_EVENTS, MAX_JOINED_BYTES, with_joined_tokens
+from mesh.errors import NotAllowed, WorkerError
 from mesh.wire.v1 import peer_pb2
 from tests.support.host.services import epoch, serving
 
@@ -47,10 +48,37 @@ async def test_an_event_has_a_bounded_number_of_tokens():
     assert await received(map(token, range(MAX_EVENTS + 1))) == [joined(0, MAX_EVENTS), token(MAX_EVENTS)]
 
 
-@pytest.mark.parametrize("joins", [False, True])
-async def test_only_an_owner_that_asks_gets_joined_tokens(joins):
-    request = peer_pb2.EventsRequest(job="j", epoch=epoch(1), joins_tokens=joins)
+async def test_the_rings_server_gets_joined_tokens_and_the_owner_gets_none():
+    request = peer_pb2.EventsRequest(job="j", epoch=epoch(1), server="first")
+    asked = peer_pb2.ResultsRequest(job="j", counter=1, holder=request.epoch.owner)
+    refused = peer_pb2.WorkerEvent(device="cpu0", epoch=epoch(1), failure={"request": "r", "reason": "no"})
     async with serving() as (service, _), service.events(request) as events:
-        for index in range(2):
-            service.load.jobs.find(request).emit(token(index))
-        assert await anext(events) == (joined(0, 2) if joins else token(0))
+        for event in (token(9, counter=0), token(0), token(1), refused, OTHERS["kind"]):
+            service.load.jobs.find(request).emit(event)
+        async with service.results(asked, "first") as results:
+            assert [await anext(results) for _ in range(3)] == [joined(0, 2), refused, OTHERS["kind"]]
+        assert await anext(events) == OTHERS["kind"]
+
+
+@pytest.mark.parametrize(
+    ("caller", "change", "error"),
+    [
+        ("other", {}, NotAllowed),
+        ("owner", {}, NotAllowed),
+        ("", {}, NotAllowed),
+        ("first", {"counter": 1}, WorkerError),
+        ("first", {"counter": 3}, WorkerError),
+        ("first", {"holder": "first"}, WorkerError),
+        ("first", {"job": "k"}, WorkerError),
+    ],
+)
+async def test_only_the_rings_server_reads_results_and_only_of_its_epoch(autojump_clock, caller, change, error):
+    request = peer_pb2.EventsRequest(job="j", epoch=epoch(2), server="first")
+    asked = {"job": "j", "counter": 2, "holder": request.epoch.owner}
+    async with serving() as (service, _), service.events(request):
+        service.load.jobs.find(request).emit(token(0, counter=2))
+        with pytest.raises(error):
+            async with service.results(peer_pb2.ResultsRequest(**asked | change), caller):
+                pass
+        async with service.results(peer_pb2.ResultsRequest(**asked), "first") as results:
+            assert await anext(results) == token(0, counter=2)

@@ -15,7 +15,6 @@ from hypothesis import strategies as st
 from mesh.daemon.host.requests import CALLER_FIELDS, FIELDS, check, read_assignment
 from mesh.errors import MeshError, NotAllowed, RequestError
 from mesh.protocol.assignment import Assignment
-from mesh.sampling import MAX_SAMPLING_BYTES
 from mesh.wire.v1 import peer_pb2
 from tests.support.host.services import MEMORY, epoch, nothing, prepare, serving
 from tests.support.tiers import examples
@@ -29,7 +28,7 @@ BROKEN = (math.nan, math.inf, -math.inf, -1.0, 0.5, 1e300)
 #: What lets a message through to where it could do harm. The epoch is the member's own: `check` sees to that.
 PLAUSIBLE = {
     "job": "j", "device": "cpu0", "owner": "evil", "request": "r", "keep": [], "counter": 7, "weights": b"",
-    "prompt_tokens": 1, "max_tokens": 1, "name": "far/cpu0", "role": "next",
+    "name": "far/cpu0", "role": "next",
     "backend": "tcp", "key": bytes(32), "rank": 0, "delay_s": 0.0, "via": "", "hello": b"", "address": b"",
 }  # fmt: skip
 
@@ -43,7 +42,6 @@ async def listen(service, request):
 ASKED = {
     peer_pb2.PrepareRequest: lambda service, request: service.prepare(request, nothing),
     peer_pb2.ConnectRequest: lambda service, request: service.connect(request),
-    peer_pb2.StartRequest: lambda service, request: service.start_request(request),
     peer_pb2.StopRequest: lambda service, request: service.stop_request(request),
     peer_pb2.ReleaseRequest: lambda service, request: service.release(request),
     peer_pb2.EventsRequest: listen,
@@ -65,13 +63,12 @@ def test_every_field_of_every_request_has_bounds_and_no_other():
     assert named >= CALLER_FIELDS
 
 
-def start(**changes):
-    asked = {"prompt_tokens": 1, "max_tokens": 1, "tokens": [1], "request": "r"}
-    return peer_pb2.StartRequest(**{"job": "j", "epoch": epoch(1), "device": "cpu0", **asked, **changes})
+def stop(**changes):
+    return peer_pb2.StopRequest(**{"job": "j", "epoch": epoch(1), "device": "cpu0", "request": "r", **changes})
 
 
 def test_what_an_honest_owner_asks_is_within_bounds():
-    for request in (start(), prepare(), peer_pb2.ReleaseRequest(job="j", epoch=epoch(2), keep=["cpu1"])):
+    for request in (stop(), prepare(), peer_pb2.ReleaseRequest(job="j", epoch=epoch(2), keep=["cpu1"])):
         check(request, "owner")
 
 
@@ -80,19 +77,18 @@ def test_what_an_honest_owner_asks_is_within_bounds():
     [
         {"job": ""}, {"job": "x" * 65}, {"job": "owner/j"}, {"job": "a\0b"}, {"device": "--help"}, {"request": "a\nb"},
         {"epoch": peer_pb2.Epoch(counter=2**63, owner="owner")}, {"epoch": peer_pb2.Epoch(counter=1)},
-        {"sampling": bytes(MAX_SAMPLING_BYTES + 1)}, {"prompt_tokens": 0},
-        {"stop_tokens": range(2000)},
+        {"epoch": peer_pb2.Epoch(owner="owner", appointments=[b"x"] * 2000)},
     ],
 )  # fmt: skip
 def test_a_field_out_of_bounds_is_refused_in_one_line(changes):
     with pytest.raises(RequestError) as refusal:
-        check(start(**changes), "owner")
+        check(stop(**changes), "owner")
     assert "\n" not in str(refusal.value)
 
 
 def test_a_site_speaks_for_itself_alone():
     with pytest.raises(NotAllowed, match="evil asks in the name of owner"):
-        check(start(), "evil")
+        check(stop(), "evil")
 
 
 @pytest.mark.parametrize(

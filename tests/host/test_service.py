@@ -3,6 +3,7 @@
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
@@ -259,10 +260,10 @@ async def test_reports_go_to_the_listeners_of_their_job_alone(autojump_clock):
         service.events(peer_pb2.EventsRequest(job="one", epoch=epoch(1))) as ours,
         service.events(peer_pb2.EventsRequest(job="two", epoch=epoch(1))) as others,
     ):
-        token = peer_pb2.WorkerEvent(device="cpu0", token=peer_pb2.TokenEvent(request="r", token=7))
-        pool.send.send_nowait(PoolEvent("owner/one", token))
+        failure = peer_pb2.WorkerEvent(device="cpu0", failure=peer_pb2.FailureEvent(reason="it broke"))
+        pool.send.send_nowait(PoolEvent("owner/one", failure))
         with trio.fail_after(1):
-            assert (await anext(ours)).token.token == 7
+            assert (await anext(ours)).failure.reason == "it broke"
         with trio.move_on_after(3):
             async for event in others:
                 assert event.HasField("alive")
@@ -385,15 +386,15 @@ async def test_a_member_cannot_have_a_worker_or_this_peer_connect_to_a_machine_t
         assert "not on the machine of there" in await service.reach("there", b"tcp1...")
 
 
-async def test_requests_that_come_with_the_neighbours_begin_once_the_channels_are_open(autojump_clock):
+async def test_the_rings_server_hears_of_a_worker_once_its_channels_are_open(autojump_clock):
     async with serving() as (service, pool):
         await service.prepare(prepare(), nothing)
-        going_on = peer_pb2.StartRequest(job="j", epoch=epoch(1), device="cpu0", request="r")
+        heard = []
+        service.servers = SimpleNamespace(connected=lambda request: heard.append((request, len(pool.connected))))
         beside = peer_pb2.Neighbour(name="here/cpu1", role="shard", seal=True)
-        await service.connect(
-            peer_pb2.ConnectRequest(job="j", epoch=epoch(1), device="cpu0", neighbours=[beside], requests=[going_on])
-        )
-        assert pool.started == [("r", ["here/cpu1"])]
+        request = peer_pb2.ConnectRequest(job="j", epoch=epoch(1), device="cpu0", neighbours=[beside])
+        await service.connect(request)
+        assert heard == [(request, 1)]
 
 
 async def test_a_worker_that_starts_while_its_job_ends_here_does_not_stay(autojump_clock):
@@ -448,11 +449,3 @@ async def test_a_worker_keeps_what_it_holds_while_the_owner_is_asked_where_a_mod
         with pytest.raises(ModelMissing):
             await service.prepare(prepare(counter=2, memory=700), nothing)
         assert (pool.released, service.load.free_bytes()["cpu0"]) == ([], 400)
-
-
-async def test_a_delegation_that_comes_after_the_death_of_its_worker_is_refused(autojump_clock):
-    async with serving() as (service, _):
-        await service.prepare(prepare(), nothing)
-        service.load.jobs.by_name["owner/j"].forget_worker("cpu0")
-        with pytest.raises(WorkerError, match="no worker in that epoch"):
-            service.observe(peer_pb2.DelegateRequest(job="j", epoch=epoch(1)))

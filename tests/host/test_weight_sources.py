@@ -102,7 +102,7 @@ async def test_progress_renews_the_deadline_of_a_call_to_the_store(autojump_cloc
     store = StoreProcess(("store",))
 
     async def start():
-        return SimpleNamespace(send=lambda data: None)
+        return SimpleNamespace(send=lambda data: None, process=SimpleNamespace(pid=0))
 
     async def report():
         for done in range(5):

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mesh.daemon.owner.requests.context_need import lacks_answer_room, wanted_contexts
+from mesh.daemon.serving.context_need import lacks_answer_room, wanted_contexts
 from mesh.frontend.bodies import read
 from mesh.frontend.prompts import prepare
 from mesh.models.text.tokenizer import Text

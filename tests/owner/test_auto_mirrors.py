@@ -14,7 +14,7 @@ from mesh.daemon.owner.rings import wanted
 from mesh.daemon.owner.succession.record import RecordedJob, pack_job
 from mesh.wire.v1 import peer_pb2
 from tests.support.owner.coordinators import request
-from tests.support.owner.job_fakes import SPEC, World, coordinator, token_at, write_tokenizer
+from tests.support.owner.job_fakes import SPEC, World, coordinator, serve, token_at, write_tokenizer
 from topology import Constraints
 from topology.explain.eviction import RunningJob
 
@@ -32,11 +32,11 @@ class SlowWorld(World):
 
 
 @asynccontextmanager
-async def streaming(tmp_path, *, prompt=PROMPT, quota=None, lends=True, names="abc", **constraints):
+async def streaming(tmp_path, *, prompt=PROMPT, quota=None, lends=True, names="bcd", **constraints):
     """A job on two of three sites, ten seconds into an answer. Yields the world, the job and the tokens so far."""
     async with trio.open_nursery() as nursery:
-        world = SlowWorld(tuple(names), nursery, write_tokenizer(tmp_path), 100 << 20)
-        world.step_s = 0.25
+        world = SlowWorld(sorted({"a", *names}), nursery, write_tokenizer(tmp_path), 100 << 20)
+        world.step_s, world.drained = 0.25, {"a"} - set(names)  # the owner and the client outlast a loss
         world.lent = {name: {} for name in world.peers if lends}
         job = OwnedJob("j", "toy", "auto", {"stages": 2, "context": 2048, **constraints}, owner="a")
         world.coordinator = coordinator(job, world, quota)
@@ -46,7 +46,7 @@ async def streaming(tmp_path, *, prompt=PROMPT, quota=None, lends=True, names="a
         with trio.fail_after(3 * KEEP_S):
             await job.wait_ready()
             message = request(120, "w9 " * prompt)
-            nursery.start_soon(world.coordinator.requests.serve, message, lambda event: tokens.extend(event.token_ids))
+            nursery.start_soon(serve, world, message, lambda event: tokens.extend(event.token_ids))
             await trio.sleep(10)
             yield world, job, tokens
         nursery.cancel_scope.cancel()
@@ -69,8 +69,8 @@ async def test_a_long_text_gets_a_mirror_that_the_plan_explains(tmp_path, autoju
         {"prompt": 100},
         {"mirror": False},
         {"max_sites": 2},
-        {"sites": ["a", "b"]},
-        {"trusted_sites": ["a", "b"]},
+        {"sites": ["b", "c"]},
+        {"trusted_sites": ["a", "b"], "names": "abc"},
         {"quota": lambda: 1000},
         {"lends": False},
     ],
@@ -106,12 +106,10 @@ async def test_one_mirror_takes_over_a_sharded_stage(tmp_path, autojump_clock, r
 
 
 async def test_a_replica_gets_its_own_mirror_and_its_stream_waits_for_that(tmp_path, autojump_clock):
-    async with streaming(tmp_path, names="abcd", stages=1, replicas=2, concurrency=2) as (world, job, _):
+    async with streaming(tmp_path, names="bcde", stages=1, replicas=2, concurrency=2) as (world, job, _):
         (_, replica), tokens = world.coordinator.rings, []
         message = request(120, "w8 " * PROMPT)
-        world.nursery.start_soon(
-            world.coordinator.requests.serve, message, lambda event: tokens.extend(event.token_ids)
-        )
+        world.nursery.start_soon(serve, world, message, lambda event: tokens.extend(event.token_ids))
         await trio.sleep(10)
         own, other = (each.offer.standby for each in job.mirrors)
         assert job.status().standing_by == sorted({own.key, other.key}) and own.key != other.key
@@ -174,7 +172,7 @@ async def test_the_mirror_stays_for_the_next_turn_and_then_goes(tmp_path, autoju
 
 
 async def test_a_successor_promotes_the_mirror_of_the_owners_stage(tmp_path, autojump_clock):
-    async with streaming(tmp_path) as (world, job, _):
+    async with streaming(tmp_path, names="abc") as (world, job, _):
         standby = job.lead.standbys.mirrors[0].offer.standby
         owner = job.plan.ring[standby.stage]
         recorded = RecordedJob.read(pack_job(replace(job, owner=owner), world.coordinator.info, b""), "j", "c").job

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from mesh.daemon.owner.planning.capacity import PATHS_S, RECOVERY_TIMEOUT_S, missing
-from mesh.daemon.owner.requests.manager import HEARTBEAT_S
+from mesh.daemon.serving.manager import HEARTBEAT_S
 from mesh.errors import PlanError
 from tests.support.owner.coordinators import expected, request, running, tokens_of
 from tests.support.owner.job_fakes import generate

@@ -11,11 +11,12 @@ from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.deployment.failure_detector import STALL_S
 from mesh.errors import JobCancelled, JobFailed, ModelError, PeerBusy, PlanError, RequestError, WorkerError
 from mesh.frontend.planning import MakePlan
+from mesh.identity.users.quota import Quota
 from mesh.protocol import admission
 from mesh.protocol.pooling import pooling_request, vector_of
 from mesh.wire.v1 import peer_pb2
 from tests.support.owner.coordinators import ALL_NEEDED, MEMORY, expected, request, running, tokens_of
-from tests.support.owner.job_fakes import STEP_S, generate, token_at
+from tests.support.owner.job_fakes import STEP_S, generate, reported, token_at
 from topology.explain.eviction import RunningJob
 
 
@@ -40,7 +41,7 @@ async def test_what_a_site_invents_as_the_reason_of_an_end_reaches_neither_the_c
 
         def invent(count):
             if count == 3:
-                token = peer_pb2.TokenEvent(request="j.1", index=3, token=9, finish_reason="x" * 999)
+                token = peer_pb2.TokenEvent(request="j.request-a1", index=3, token=9, finish_reason="x" * 999)
                 epoch = peer_pb2.Epoch(counter=1, owner="a")
                 world.peers["a"].report(peer_pb2.WorkerEvent(device="cpu0", epoch=epoch, token=token))
 
@@ -54,13 +55,30 @@ async def test_figures_that_no_worker_measures_do_not_end_the_job(tmp_path, auto
         def invent(count):
             if count == 3:
                 timings = msgpack.packb({"links": [], "drafted": math.inf})
-                token = peer_pb2.TokenEvent(request="j.1", index=3, token=9, timings=timings)
+                token = peer_pb2.TokenEvent(request="j.request-a1", index=3, token=9, timings=timings)
                 epoch = peer_pb2.Epoch(counter=1, owner="a")
                 world.peers["a"].report(peer_pb2.WorkerEvent(device="cpu0", epoch=epoch, token=token))
 
         tokens, _, last = await tokens_of(world, request(20), invent)
         assert (len(tokens), tokens[3]) == (20, 9)
         assert "drafted" not in json.loads(last.timings_json)
+
+
+@pytest.mark.parametrize("name", ["drafted", "accepted", "cached"])
+async def test_a_count_that_no_message_can_carry_does_not_end_the_reports(tmp_path, autojump_clock, name):
+    async with running(tmp_path) as world:
+
+        def invent(count):
+            if count == 3:
+                timings = msgpack.packb({"links": [], name: 1e300})
+                token = peer_pb2.TokenEvent(request="j.request-a1", index=3, token=9, timings=timings)
+                world.peers["a"].report(
+                    peer_pb2.WorkerEvent(device="cpu0", epoch={"counter": 1, "owner": "a"}, token=token)
+                )
+
+        assert (await tokens_of(world, request(20), invent))[0][3] == 9
+        await reported()
+        assert len(world.coordinator.requests.reports) == 1
 
 
 async def test_who_connects_to_whom_is_known_before_a_loss_makes_new_neighbours(tmp_path, autojump_clock):
@@ -162,6 +180,7 @@ async def test_a_ring_that_gives_no_token_is_set_up_anew(tmp_path, autojump_cloc
 async def test_who_waits_for_a_token_is_told_whether_the_workers_get_on(tmp_path, autojump_clock):
     async with running(tmp_path) as world:
         await world.coordinator.job.wait_ready()
+        await reported()
         world.first_token_s, world.stepping = 45.0, True
         told = []
         async for event in generate(world, request(1)):
@@ -291,9 +310,10 @@ async def test_closing_the_stream_stops_the_request_at_the_workers(tmp_path, aut
             if event.token_ids:
                 break
         await stream.aclose()
+        await reported()
         assert not world.coordinator.rings.lead.serving.live
         rank0 = world.coordinator.job.plan.stages[0].rank0.site
-        assert world.peers[rank0].stopped == ["j.1"]
+        assert world.peers[rank0].stopped == ["j.request-a1"]
 
 
 async def test_a_stop_string_ends_the_text_before_it(tmp_path, autojump_clock):
@@ -355,7 +375,7 @@ async def test_who_has_least_under_way_is_next_unless_priority_says_otherwise(
         async def one(user, count, priority=0):
             message = request(count)
             message.priority = priority
-            async for event in generate(world, message, user=User(user)):
+            async for event in generate(world, message, user=User(user, administrator=True)):
                 if event.prompt_tokens:
                     begun.append(user)  # noqa: PERF401 - as it begins, and not at its end
 
@@ -366,19 +386,22 @@ async def test_who_has_least_under_way_is_next_unless_priority_says_otherwise(
         assert begun[:3] == ["ann", "ann", first]
 
 
-async def test_each_of_many_inputs_gets_its_vector_once_through_a_recovery(tmp_path, autojump_clock):
+async def test_each_of_many_inputs_gets_its_vector_once_through_a_recovery(tmp_path, autojump_clock, monkeypatch):
     async with running(tmp_path) as world:
         job, inputs, outputs, spent = world.coordinator.job, [[1] * (1 + at % 9) for at in range(150)], [], []
         await job.wait_ready()
         lost = next(site for site in job.plan.sites if site != "a")
         message = pooling_request("j", inputs, {})
-        async for event in generate(world, message, spend=lambda tokens, used=False: spent.append(tokens)):
+        meter, user = world.coordinator.requests._meter, User("ann", True, Quota(tokens_per_minute=10_000))
+        monkeypatch.setattr(meter, "spend", lambda user, tokens, now, used=False: spent.append(tokens))
+        async for event in generate(world, message, user=user):
             if event.HasField("output"):
                 outputs.append((event.output.index, vector_of(event.output)))
                 if len(outputs) == 1:
                     world.peers[lost].kill()
         assert sorted(outputs) == [(at, [len(each)]) for at, each in enumerate(inputs)]
         assert event.finish_reason == "stop" and lost not in job.plan.sites
+        await reported()
         assert sum(spent) == sum(map(len, inputs)) and world.coordinator.requests.tokens_total == 0
 
 
@@ -405,6 +428,7 @@ async def test_a_request_that_cannot_be_served_is_refused_in_words(tmp_path, aut
     async with running(tmp_path) as world:
         with pytest.raises(RequestError, match=words):
             await tokens_of(world, request(**change))
+        await reported()
         assert not world.coordinator.rings.lead.serving.live
 
 
@@ -431,12 +455,13 @@ async def test_a_ring_for_which_requests_wait_is_not_idle(tmp_path, autojump_clo
     async with running(tmp_path) as world:
         await world.coordinator.job.wait_ready()
         with monkeypatch.context() as full:
-            full.setattr(world.coordinator.rings.lead.serving, "_has_capacity", lambda request: False)
+            full.setattr("mesh.daemon.serving.manager.fits", lambda *asked: False)
             world.nursery.start_soon(tokens_of, world, request(20))
             await trio.sleep(1)
             with trio.move_on_after(30) as waiting:
                 await world.coordinator.rings.lead.serving.idle()
             assert waiting.cancelled_caught
+        world.manager().wake()
         with trio.fail_after(30):
             await world.coordinator.rings.lead.serving.idle()
         assert world.coordinator.rings.lead.serving.tokens_total == 20
@@ -476,7 +501,7 @@ async def test_a_request_that_fails_in_a_step_fails_alone_and_nothing_recovers(t
         def fail(count):
             if count == 3:
                 rank0 = world.peers[job.plan.stages[0].rank0.site]
-                (mine,) = (live for live in world.coordinator.rings.lead.serving.live if live.message.max_tokens == 20)
+                (mine,) = (live for live in world.coordinator.rings.lead.serving.live if live.max_tokens == 20)
                 event = peer_pb2.FailureEvent(request=mine.name, reason="no finite logits")
                 epoch = peer_pb2.Epoch(counter=job.counter, owner="a")
                 rank0.report(peer_pb2.WorkerEvent(device="cpu0", epoch=epoch, failure=event))

@@ -100,7 +100,7 @@ def test_heads_are_told_from_other_files_by_their_names(tmp_path):
 def test_each_head_is_planned_with_its_own_counted_acceptance():
     one, other = (replace(MODEL, head=DraftHeadSpec(1, 1, 1, True, content=name)) for name in ("one", "other"))
     totals = RequestTotals()
-    totals.count_drafts(one, SimpleNamespace(counted={"accepted": 13}, missed=77))
+    totals.count_drafts(one, accepted=13, missed=77)
     assert with_counted_head(one, totals.head_counts).head.chance == pytest.approx(0.2)
     assert with_counted_head(other, totals.head_counts).head.chance == HEAD_CHANCE
     assert totals.draft_counts.rejected == 0

@@ -1,7 +1,7 @@
 """Jobs that nobody holds any more stay for a while, give way to all others, and end."""
 
 import math
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from types import SimpleNamespace
 
 import pytest
@@ -10,11 +10,11 @@ import trio
 from mesh.daemon.owner.idle import end_when_idle
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.registry import Registry
-from mesh.errors import UNLOADED, JobCancelled, ModelError, RequestError
+from mesh.errors import UNLOADED, JobCancelled, JobNotFound, ModelError, RequestError
 from mesh.protocol.job_states import JobState
 from mesh.wire.v1 import peer_pb2
 from tests.support.owner.coordinators import request
-from tests.support.owner.job_fakes import World, helpers_here, write_tokenizer
+from tests.support.owner.job_fakes import World, helpers_here, serve, write_tokenizer
 from tests.support.owner.registries import ADA, MEMORY
 
 ASKED = "toy", "auto", {"context": 64}
@@ -60,6 +60,9 @@ async def test_a_job_that_may_stay_for_next_to_nothing_does_not_keep_the_loop_bu
             assert looks < 100
             return False
 
+        async def confirm_idle(self):
+            return True
+
     job = OwnedJob("j", "toy", "auto", {}, "a", state=JobState.LOADING, keep_alive_s=1e-9)
     coordinator = SimpleNamespace(
         job=job,
@@ -104,17 +107,38 @@ async def test_a_job_that_is_being_unloaded_admits_no_request(tmp_path, autojump
         coordinator, events = registry.get(job.id), []
         registry.take_back(ADA, job.id, keep_alive_s=300)
         if way == "eviction":
-            with trio.move_on_after(0):  # it only waits for the workers' end
-                await registry.evict(peer_pb2.DisplaceRequest(job=job.id, by="x", owner="b", only_idle=True))
+            await registry.evict(peer_pb2.DisplaceRequest(job=job.id, by="x", owner="b", only_idle=True))
         elif way == "reload":
             coordinator.drain()
         else:
             job.keep_alive_s = 1e-9
             autojump_clock.jump(0.001)
             await end_when_idle(coordinator)
+        message = request(3)
+        message.job = job.id
         with pytest.raises(JobCancelled) as raised:
-            await coordinator.requests.serve(request(3), events.append)
+            await serve(registry._view, message, events.append, user=ADA)
         assert (raised.value.reason, events) == (UNLOADED, [])
+
+
+@pytest.mark.parametrize("lead_ms", [-60, -3, -1, 0, 0.5, 1, 2, 5])
+@pytest.mark.parametrize("entry", "ab")
+async def test_a_request_that_meets_an_eviction_gets_all_or_nothing(tmp_path, autojump_clock, entry, lead_ms):
+    async with served(tmp_path) as (registry, job), trio.open_nursery() as nursery:
+        registry.take_back(ADA, job.id, keep_alive_s=300)
+        message, tokens = request(10), []
+        message.job = job.id
+
+        async def evict():
+            await trio.sleep(0.1 - lead_ms / 1e3)
+            with suppress(RequestError):
+                await registry.evict(peer_pb2.DisplaceRequest(job=job.id, by="x", owner="b", only_idle=True))
+
+        nursery.start_soon(evict)
+        await trio.sleep(0.1)
+        with suppress(JobCancelled, JobNotFound):
+            await serve(registry._view, message, lambda event: tokens.extend(event.token_ids), user=ADA, at=entry)
+        assert len(tokens) == (0 if job.ended or registry.get(job.id).cancelled else 10)
 
 
 @pytest.mark.parametrize("seconds", [-1.0, math.nan, math.inf])

@@ -9,7 +9,7 @@ import trio
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.learning import CONFIRM_S, FORGET_S
-from mesh.daemon.owner.requests.pass_log import MEASURED, PassLog
+from mesh.daemon.serving.pass_log import MEASURED, PassLog
 from tests.support.owner.job_fakes import SPEC, World, coordinator
 from topology.model import Drafting
 

@@ -79,7 +79,7 @@ async def still(world):
     assert (world.coordinator.job.state, world.coordinator.job.counter) == ("ready", 1)
 
 
-@pytest.mark.parametrize("error", [DeadlineExceeded("late"), PeerBusy("full"), PeerUnreachable("reset")])
+@pytest.mark.parametrize("error", [DeadlineExceeded("late"), PeerBusy("full")])
 async def test_a_start_without_an_answer_is_asked_again(tmp_path, autojump_clock, error):
     async with running(tmp_path) as world:
         await world.coordinator.job.wait_ready()
@@ -89,11 +89,11 @@ async def test_a_start_without_an_answer_is_asked_again(tmp_path, autojump_clock
         await still(world)
 
 
-async def test_a_start_to_which_nobody_ever_answers_is_a_suspicion(tmp_path, autojump_clock):
+async def test_a_start_that_finds_no_worker_is_a_suspicion(tmp_path, autojump_clock):
     async with running(tmp_path) as world:
         await world.coordinator.job.wait_ready()
         rank0 = world.peers[world.coordinator.job.plan.stages[0].rank0.site]
-        rank0.start_errors = [PeerUnreachable("nobody there")] * 3
+        rank0.start_errors = [PeerUnreachable("nobody there")]
         assert (await tokens_of(world, request(5)))[0] == expected(5)
         assert world.coordinator.job.counter == 2
 

@@ -365,7 +365,7 @@ def test_the_prompts_of_a_backlog_add_up_in_the_time_that_a_ring_needs_to_finish
     """A ring that took itself to be near the end would hold new requests back for the whole backlog."""
     ring = plan((0, 6, shard("a")))
     ring = replace(ring, predicted=replace(ring.predicted, first_token_ms=1000, token_ms=100, bottleneck_share=1.0))
-    prompt = SimpleNamespace(prompt=[0] * ring.context, tokens=[], max_tokens=20)
-    answer = SimpleNamespace(prompt=[0] * ring.context, tokens=[0] * 10, max_tokens=60)
+    prompt = SimpleNamespace(prompt_tokens=ring.context, tokens=0, max_tokens=20)
+    answer = SimpleNamespace(prompt_tokens=ring.context, tokens=10, max_tokens=60)
     assert time_left_s(ring, [prompt]) == pytest.approx(1 + 2)
     assert time_left_s(ring, [answer, *[prompt] * 40]) == pytest.approx(replay_s(ring, 40 * ring.context) + 5)

@@ -6,8 +6,8 @@ import pytest
 
 from mesh.daemon.owner.planning.move_rules import SHUNNED_S, TRIAL_S, has_lost, pays
 from mesh.daemon.owner.planning.trials import Trials
-from mesh.daemon.owner.requests.pace import Pace, PaceLog
 from mesh.daemon.owner.state.speed import RingSpeed, move_in_words
+from mesh.daemon.serving.pace import Pace, PaceLog
 from tests.support.topology.meshes import MIB, SMOL, cpu, mesh, site
 from topology import partition
 
@@ -26,9 +26,10 @@ def test_a_few_rare_and_quick_answers_give_a_pace_whose_noise_outlasts_a_move():
     log = PaceLog()
     for index in range(160):
         log.add(index // 40 * 360 + index * 0.005, 0.005, {}, tokens=1, streams=1)
-    assert log.pace(1100).token_s == pytest.approx(0.005)
+    last_pace = log.pace(1100)
+    assert last_pace.token_s == pytest.approx(0.005)
     log.restart()
-    assert log.pace(1100) is None and pays(0.2, log.last_pace, pause_s=20)
+    assert log.pace(1100) is None and pays(0.2, last_pace, pause_s=20)
 
 
 def test_a_long_pause_pays_once_the_change_has_lasted_long():

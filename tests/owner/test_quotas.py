@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from mesh.daemon.jobs.quotas import Meter, check_jobs, check_memory
 from mesh.daemon.jobs.rights import User
-from mesh.daemon.owner.quotas import Meter, check_jobs, check_memory
 from mesh.errors import QuotaExceeded
 from mesh.identity.users.quota import Quota
 

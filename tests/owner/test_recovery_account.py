@@ -5,13 +5,17 @@ from dataclasses import replace
 
 import pytest
 
-from mesh.daemon.owner.numeric_class import difference
 from mesh.daemon.owner.recovery import Detection, Recovery, RecoveryLog
+from mesh.daemon.serving import numeric_class
 from tests.support.owner.coordinators import expected, request, running, tokens_of
 from tests.support.owner.plans import MODEL, plan, shard
 from topology.plan import Stage
 
 THREE = plan((0, 2, shard("a")), (2, 4, shard("b")), (4, 6, shard("c")))
+
+
+def difference(*plans):
+    return numeric_class.difference(*map(numeric_class.numerics, plans))
 
 
 def test_an_account_tells_what_was_kept_and_moved_and_how_long_each_step_took():

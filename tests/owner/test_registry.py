@@ -10,7 +10,7 @@ import trio.lowlevel
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.registry import Registry, Takeover
-from mesh.daemon.owner.requests.router import NoRequests
+from mesh.daemon.owner.requests.no_requests import NoRequests
 from mesh.daemon.owner.succession.record import RecordedJob, pack_job
 from mesh.daemon.owner.workload import Workload
 from mesh.errors import JobFailed, NotAllowed, RequestError
@@ -142,7 +142,7 @@ async def test_a_successor_goes_on_with_what_its_record_says(registry, autojump_
     await trio.sleep(1.5)
     kept = RecordedJob.read(pack_job(job, None, b"appointment"), job.id, "b")
     assert (kept.record.info, kept.job.sites, kept.job.report) == (None, {"a", "b"}, {"number": 1})
-    registry.give_up(job.id, "b")
+    registry.give_up(job.id)
     resumed = registry.resume(kept.record, None, Takeover("a", 0.1))
     assert registry.get(job.id).lost == "a"
     assert isinstance(registry.get(job.id).job, OwnedJob) and registry.get(job.id).job.owner == "b"

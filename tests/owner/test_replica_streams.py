@@ -7,10 +7,12 @@ import trio
 
 from mesh.daemon.jobs.memory import LOWEST, Claim, Purpose
 from mesh.daemon.owner.planning.capacity import RECOVERY_TIMEOUT_S
-from mesh.daemon.owner.requests.affinity import PrefixIndex
+from mesh.daemon.serving.affinity import PrefixIndex
 from mesh.errors import RequestError, WorkerError
+from mesh.protocol.pooling import pooling_request, vector_of
 from mesh.protocol.prefixes import MIN_STEP, prefix_hashes
-from tests.support.owner.coordinators import expected, request, tokens_of
+from tests.support.owner.coordinators import expected, generate, request, tokens_of
+from tests.support.owner.job_fakes import reported
 from tests.support.owner.replicas import two_rings
 from topology.explain.eviction import RunningJob
 
@@ -42,6 +44,21 @@ async def test_streams_of_a_ring_that_recovers_go_on_at_the_other(tmp_path, auto
             await trio.sleep(0.1)
             assert len(other.serving.live) == 5
         assert said == [expected(60)] * 5
+
+
+async def test_the_inputs_of_one_request_spread_over_the_rings_and_keep_their_numbers(tmp_path, autojump_clock):
+    async with two_rings(tmp_path) as (world, _):
+        inputs = [[1] * (1 + at % 9) for at in range(128)]
+        events = [event async for event in generate(world, pooling_request("j", inputs, {}))]
+        outputs = [(each.output.index, vector_of(each.output)) for each in events if each.HasField("output")]
+        assert sorted(outputs) == [(at, [len(each)]) for at, each in enumerate(inputs)]
+        assert [each.finish_reason for each in events if each.finish_reason] == [events[-1].finish_reason] == ["stop"]
+        await reported()
+        assert all(runner.serving.recoveries.total() >= 32 for runner in world.coordinator.rings)
+
+        inputs[100] = [1] * 10**6
+        with pytest.raises(RequestError, match=r"^input 100: "):
+            _ = [event async for event in generate(world, pooling_request("j", inputs, {"truncate": False}))]
 
 
 @pytest.mark.parametrize("lost", [0, 1])
@@ -155,21 +172,25 @@ def _turn(first, length, tokens=2, user=""):
 
 
 async def test_a_second_turn_goes_to_the_ring_that_has_its_prefix_for_the_same_user(tmp_path, autojump_clock):
-    async with two_rings(tmp_path) as (world, replica):
+    async with two_rings(tmp_path, sites="b,c") as (world, replica):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(tokens_of, world, request(60))
             await trio.sleep(0.5)
             await tokens_of(world, _turn(0, 70))
+        await reported()
         assert replica.serving.tokens_total == 2
         await tokens_of(world, _turn(0, 90))
+        await reported()
         assert replica.serving.tokens_total == 4
         await tokens_of(world, _turn(0, 90, user="another"))
         await tokens_of(world, _turn(1, 90))
+        await reported()
         assert replica.serving.tokens_total == 4
         world.fail(replica.ring.plan.sites[0], "the worker died", world.epoch(replica.ring))
         await trio.sleep(30)
         assert replica.serving.ready
         await tokens_of(world, _turn(0, 100))
+        await reported()
         assert replica.serving.tokens_total == 4
 
 
@@ -190,8 +211,11 @@ def test_few_hashes_find_most_of_a_common_prefix(shared, added):
     assert shared - max(MIN_STEP, added / 3) < index.cached("ring", "user", second) <= shared
 
 
-async def test_a_request_that_crashes_new_workers_costs_one_device_and_spares_the_other_ring(tmp_path, autojump_clock):
-    async with two_rings(tmp_path, "abcdef") as (world, _):
+@pytest.mark.parametrize("sites", ["a,b,c,d,e,f", "b,c,d,e,f"])
+async def test_a_request_that_crashes_new_workers_costs_one_device_and_spares_the_other_ring(
+    tmp_path, autojump_clock, sites
+):
+    async with two_rings(tmp_path, "abcdef", sites=sites) as (world, _):
         job, fail = world.coordinator.job, world.fail
         world.poison[9, 8] = 0
         world.fail = lambda site, _, epoch: fail(site, "the worker was killed by SIGSEGV", epoch, fatal=True)

@@ -15,8 +15,8 @@ from mesh.daemon.owner.ranking import (
     may_rent_to_restore,
     ranked,
 )
-from mesh.daemon.owner.requests.pace import Pace
-from mesh.daemon.owner.requests.shares import RingFigures, answer_s, may_draw
+from mesh.daemon.serving.pace import Pace
+from mesh.daemon.serving.shares import RingFigures, answer_s, may_draw
 from tests.support.owner.job_fakes import World, coordinator
 from tests.support.owner.replicas import two_rings
 from topology import Device, Site, Snapshot

@@ -8,6 +8,7 @@ import trio
 from mesh.daemon.jobs.rights import Rights, User
 from mesh.errors import JobNotFound, NotAllowed, PlanError, QuotaExceeded, RequestError
 from mesh.identity.users.quota import Quota
+from tests.support.owner import job_fakes
 from tests.support.owner.coordinators import request
 from tests.support.owner.registries import ADA, registry
 
@@ -18,7 +19,7 @@ ASKED = "toy", "auto", {"context": 64}
 def events(made, user, job, tokens):
     message = request(tokens)
     message.job = job
-    return made.requests.generate(user, message)
+    return job_fakes.generate(made._view, message, user=user)
 
 
 async def generate(made, user, job, tokens=1):
@@ -124,6 +125,7 @@ async def test_a_users_idle_model_makes_room_in_the_quota(tmp_path, autojump_clo
             with pytest.raises(QuotaExceeded):
                 await load(one)
         await made.get(first.id).requests.idle()
+        await job_fakes.reported()
         with pytest.raises(PlanError):
             await load(one, (*ASKED[:2], {"stages": 99}))
         assert not first.withdrawn

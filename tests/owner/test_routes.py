@@ -5,10 +5,10 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from mesh.daemon.owner.deployment.routes import carries
 from mesh.daemon.owner.job import OwnedJob
 from mesh.errors import JobFailed
 from tests.support.owner.job_fakes import World, coordinator, write_tokenizer
+from topology.network.paths import carries
 from topology.snapshot import Link, Snapshot
 
 #: Two sites, each with half of the toy model.

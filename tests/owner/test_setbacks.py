@@ -17,11 +17,11 @@ from mesh.common.backoff import (
 )
 from mesh.daemon.owner.deployment.outcomes import DeployFailure, ShardFailed
 from mesh.daemon.owner.planning.losses import MAX_REFUSALS, RingLosses
-from mesh.daemon.owner.requests.manager import START_AGAIN_S
-from mesh.daemon.owner.requests.quarantine import MAX_BREAKS, MAX_EXTERNAL_BREAKS, PROOF_TOKENS, count_break, startable
+from mesh.daemon.serving.manager import START_AGAIN_S
+from mesh.daemon.serving.quarantine import MAX_BREAKS, MAX_EXTERNAL_BREAKS, PROOF_TOKENS, count_break, startable
 from mesh.errors import JobFailed, RequestError, WorkerError, superseded
 from tests.support.owner.coordinators import ALL_NEEDED, expected, request, running, tokens_of
-from tests.support.owner.job_fakes import generate, token_at
+from tests.support.owner.job_fakes import generate, reported, token_at
 
 POISON = "w9 w8"
 
@@ -145,6 +145,7 @@ async def test_a_request_that_always_breaks_the_ring_is_ended_and_the_others_los
         assert said == [MAX_BREAKS + (index > 0)]
         assert world.coordinator.job.state == "ready"
         assert world.coordinator.job.recovery_log.losses == MAX_BREAKS + (index > 0)
+        await reported()
         assert world.coordinator.rings.lead.serving.recoveries == {said[0]: 2}
 
 

@@ -167,7 +167,7 @@ async def lose_the_mirrored_stage(world, job, *, standby_tells=True):
 
     def at(count):
         if count == 5:
-            held = peer_pb2.Held(request="j.1", number=9, positions=4, outputs=4, epoch=1)
+            held = peer_pb2.Held(request="j.request-a1", number=9, positions=4, outputs=4, epoch=1)
             for site in (*job.plan.sites, standby.site):
                 holds = peer_pb2.HoldsEvent(held=[held] if standby_tells or site != standby.site else [])
                 world.peers[site].report(peer_pb2.WorkerEvent(device="cpu0", epoch=world.epoch(job), holds=holds))

@@ -16,41 +16,21 @@ from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.planning import drafting
 from mesh.daemon.owner.registry import Registry
-from mesh.daemon.owner.requests.quarantine import PROOF_TOKENS
-from mesh.daemon.owner.requests.streams import JobMoved
 from mesh.daemon.owner.succession.claims import owned
 from mesh.daemon.owner.succession.order import first
-from mesh.daemon.owner.succession.record import RecordedJob, pack_job
 from mesh.daemon.owner.succession.replication import JobReplicator
 from mesh.daemon.owner.succession.successor import EARLIER_S, SETTLED_S, SILENT_S, WARM_S, Successor
-from mesh.errors import JobFailed, JobNotFound, ModelError, ModelMissing, NotAllowed, PeerUnreachable
+from mesh.errors import JobFailed, JobNotFound, ModelError, ModelMissing, NotAllowed, PeerUnreachable, RequestError
 from mesh.wire.v1 import mesh_pb2, peer_pb2
-from tests.support.owner.coordinators import expected, running
-from tests.support.owner.job_fakes import World, helpers_here, write_tokenizer
+from tests.support.owner.coordinators import expected
+from tests.support.owner.entries import Side
+from tests.support.owner.job_fakes import World, generate, helpers_here, serve, write_tokenizer
 
 MEMORY = 20_000_000
 ADA = User("ada")
 TOKENS = 100
 #: How long a helper that plans takes to start.
 PLANNER_S = 2.0
-
-
-class Side:
-    """The world as one site sees it: without the sites from which it is cut off."""
-
-    def __init__(self, world, site):
-        self._world = world
-        self.site = site
-
-    def __getattr__(self, name):
-        return getattr(self._world, name)
-
-    def peer(self, site):
-        self._world.called.add((self.site, site))
-        return self._world.peer(site)
-
-    def alive(self, site):
-        return self._world.alive(site) and frozenset((self.site, site)) not in self._world.cut
 
 
 def drawn_for(heir, size):
@@ -64,15 +44,12 @@ class Sites(World):
 
     def __init__(self, nursery, tokenizer, heir):
         super().__init__("abc", nursery, tokenizer, MEMORY)
-        self.cut: set[frozenset] = set()
         #: Sites that answer nobody, and that gossip still holds for alive.
         self.silent: set[str] = set()
         #: Sites whose machines have vanished: connections to them still stand, and nothing comes.
         self.vanished: set[str] = set()
-        #: Who has a connection to whom.
-        self.called: set[tuple[str, str]] = set()
         self.owner_asked, self.revoked = "a", ""
-        self.registries, self.owners, self.successors = {}, {}, {}
+        self.owners, self.successors = {}, {}
         for site in self.peers:
             side, helpers = Side(self, site), helpers_here(PLANNER_S)
             registry = self.registries[site] = Registry(
@@ -88,18 +65,14 @@ class Sites(World):
             )  # fmt: skip
 
     def told(self):
+        super().told()
         for site, successor in self.successors.items():
             if self.alive(site):
                 successor.reconcile(self.nursery)
 
-    def jobs(self, side):
-        found = {}
-        for site, registry in self.registries.items():
-            for job in (each.job for each in registry if not each.job.ended):
-                entry = PublishedJob(epoch=job.counter, state=job.state, successors=job.successors.sites)
-                if site != side.site and side.alive(site) and job.epoch > found.get(job.id, (0, (0, "")))[1]:
-                    found[job.id] = ((site, entry), job.epoch)
-        return {job: told for job, (told, _) in found.items()}
+    async def hear(self, owner):
+        if not self.alive(owner):
+            raise PeerUnreachable(f"{owner} is lost")
 
     def withdrawn(self, side):
         others = [registry for site, registry in self.registries.items() if site != side.site and side.alive(site)]
@@ -177,12 +150,15 @@ async def three_sites(tmp_path, heir="c", **constraints):
 
 
 async def read(registry, message, most=TOKENS):
-    found = []
-    async with aclosing(registry.requests.generate(ADA, message)) as events:
+    """The tokens that a client gets at a registry's site. One that stops early has not gone: its peer is to be lost."""
+    found, side = [], registry._view
+    async with aclosing(generate(side, message, user=ADA, at=side.site)) as events:
         async for event in events:
             found += event.token_ids
             if len(found) >= most:
-                break
+                was_closing, registry._closing = registry._closing, True
+                await events.aclose()
+                registry._closing = was_closing
     return found
 
 
@@ -223,7 +199,7 @@ async def test_a_successor_goes_on_with_job_and_requests_of_a_lost_owner(tmp_pat
         assert {site for site in "bc" if world.peers[site].votes} == set(job.plan.sites)
         # The request went on before its client came.
         await trio.sleep(1)
-        assert len(world.registries[heir].requests.get("request-1").tokens) > 25
+        assert len(world.peers[job.plan.sites[0]].servers.streams.get("request-1").events) > 26
         had += await read(world.registries[heir], request(job, received=had))
         assert had == expected(TOKENS)
         assert job.id not in world.registries[other]
@@ -314,9 +290,7 @@ async def test_after_a_partition_there_is_one_owner_and_its_streams_go_on_there(
         had, moved = [], trio.Event()
 
         async def client():
-            with pytest.raises(JobMoved):
-                async for event in world.registries["a"].requests.generate(ADA, request(job)):
-                    had.extend(event.token_ids)
+            await serve(world, request(job), lambda event: had.extend(event.token_ids), user=ADA)
             moved.set()
 
         world.nursery.start_soon(client)
@@ -328,11 +302,10 @@ async def test_after_a_partition_there_is_one_owner_and_its_streams_go_on_there(
         assert job.id in world.registries["a"]  # both sides have it
         world.cut.clear()
         world.told()
-        with trio.fail_after(5):
+        with trio.fail_after(10):
             await moved.wait()
         assert [site for site, registry in world.registries.items() if job.id in registry] == [heir]
-        assert had == expected(len(had))
-        assert had + await read(world.registries[heir], request(job, received=had)) == expected(TOKENS)
+        assert had == expected(TOKENS)
 
 
 async def parted(world, job):
@@ -407,9 +380,7 @@ async def test_an_owner_that_leaves_hands_its_job_over_with_the_workers(tmp_path
         heir, had = job.successors.sites[0], []
 
         async def client():
-            with pytest.raises(JobMoved):
-                async for event in world.registries["a"].requests.generate(ADA, request(job)):
-                    had.extend(event.token_ids)
+            await serve(world, request(job), lambda event: had.extend(event.token_ids), user=ADA)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(client)
@@ -420,7 +391,7 @@ async def test_an_owner_that_leaves_hands_its_job_over_with_the_workers(tmp_path
             while job.id not in world.registries[heir]:
                 await trio.sleep(0.01)
         assert all(kept == ("cpu0",) for peer in world.peers.values() for _, kept in peer.released)
-        assert had + await read(world.registries[heir], request(job, received=had)) == expected(TOKENS)
+        assert had == expected(TOKENS)
 
 
 async def test_an_owner_whose_successors_leave_as_well_ends_its_requests_first(tmp_path, autojump_clock):
@@ -447,8 +418,7 @@ async def test_an_owner_with_a_stage_leaves_when_that_has_moved_and_its_successo
         asked.max_tokens = 2 * TOKENS
 
         async def client():
-            with pytest.raises(JobMoved):
-                await read(world.registries["a"], asked, asked.max_tokens)
+            assert await read(world.registries["a"], asked, asked.max_tokens) == expected(asked.max_tokens)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(client)
@@ -518,56 +488,38 @@ def test_after_a_partition_the_owner_whose_ring_works_has_the_job():
     assert owned(told, lambda job, site, chain: True, lambda site: site != "liar")["j"][0] == "small"
 
 
-@pytest.mark.parametrize(("received", "breaks"), [(0, 2), (PROOF_TOKENS, 0)])
-async def test_the_next_owner_knows_how_often_a_request_broke_the_ring_unless_it_went_on_since(
-    tmp_path, autojump_clock, received, breaks
-):
-    async with running(tmp_path) as world:
-        job, serving = world.coordinator.job, world.coordinator.rings.lead.serving
-        await job.wait_ready()
-        suspect = serving._requests["any"] = (await serving.prepare(request(job)))[0]
-        suspect.started_with = 0
-        for _ in range(2):
-            serving.lost("a step failed", blameless=False)
-        del serving._requests["any"]
-        job.breaks = RecordedJob.read(pack_job(job, world.coordinator.info, b""), job.id, "b").job.breaks
-        assert (await serving.prepare(request(job, received=expected(received))))[0].breaks == breaks
+@pytest.mark.parametrize("lost", ["owner", "server"])
+async def test_a_request_that_breaks_its_ring_ends_as_soon_across_a_loss(tmp_path, autojump_clock, lost):
+    async with three_sites(tmp_path) as (world, job):
+        (server,), breaks, fail = job.plan.sites, [], world.fail
+        entry = next(site for site in "bc" if site != server) if lost == "owner" else "a"
+        world.poison[1, 2, 3] = 5
+
+        async def lose():
+            await job.changed()
+            await job.wait_ready()
+            await trio.sleep(0.02)
+            world.lose("a" if lost == "owner" else server)
+
+        def count_break(*details):
+            fail(*details)
+            breaks.append(details)
+            if len(breaks) == 2:
+                world.nursery.start_soon(lose)
+
+        world.fail = count_break
+        with pytest.raises(RequestError, match="broke 3 times"):
+            await read(world.registries[entry], request(job))
+        assert len(breaks) == 3
 
 
-async def test_successors_are_told_how_often_a_request_broke_a_replica(tmp_path, autojump_clock):
-    async with three_sites(tmp_path, replicas=2) as (world, job):
-        coordinator = world.registries["a"].get(job.id)
-        _, replica = coordinator.rings
-        suspect = replica.serving._requests["any"] = (await coordinator.rings.lead.serving.prepare(request(job)))[0]
-        suspect.started_with = 0
-        site = job.successors.sites[0]
-        async with world.follow(Side(world, site), "a", peer_pb2.FollowRequest(job=job.id)) as records:
-            assert not RecordedJob.read((await anext(records)).job, job.id, site).job.breaks
-            replica.serving.lost("a step failed", blameless=False)
-            while not (news := await anext(records)).job:
-                pass
-        assert RecordedJob.read(news.job, job.id, site).job.breaks == {suspect.name: (1, 0)}
-
-
-async def test_a_request_of_the_record_breaks_the_ring_once_at_most_unless_its_client_is_back(tmp_path, autojump_clock):
-    async with three_sites(tmp_path, "b") as (world, job):
-        heir, message = world.registries[job.successors.sites[0]], request(job)
-        had = await read(world.registries["a"], message, 20)
-        world.poison[1, 2, 3] = 22
-        world.lose("a")
-        await trio.sleep(10)
-        assert heir.get(job.id).job.recovery_log.losses == 1
-        assert heir.requests.get(message.request) is None
-        world.poison.clear()
-        assert had + await read(heir, request(job, received=had)) == expected(TOKENS)
-
-
-async def test_only_a_successor_that_computes_gets_a_request_and_any_goes_on_with_it(tmp_path, autojump_clock):
+async def test_no_successor_gets_a_request_and_any_goes_on_with_it(tmp_path, autojump_clock):
     async with three_sites(tmp_path) as (world, job):
         had = await read(world.registries["a"], request(job), 20)
         await trio.sleep(1)
-        copies = {site: world.successors[site]._followed[job.id, "a"].record for site in job.successors.sites}
-        assert {site for site, record in copies.items() if list(record.requests())} == job.sites == {"b"}
+        async with world.follow(Side(world, "b"), "a", peer_pb2.FollowRequest(job=job.id)) as records:
+            record = await anext(records)
+        assert b"w1 w2" not in record.SerializeToString() and [each.requests for each in record.in_flight] == [1]
         world.lose("a")
         await trio.sleep(3)
         assert had + await read(world.registries["c"], request(job, received=had)) == expected(TOKENS)

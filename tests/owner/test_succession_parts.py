@@ -1,12 +1,11 @@
 """Who succeeds an owner, what a successor knows, and when it acts: the same answers at every site."""
 
 import hmac
-from dataclasses import dataclass, field
 from types import SimpleNamespace
 
 import msgpack
 import pytest
-from hypothesis import example, given
+from hypothesis import given
 from hypothesis import strategies as st
 
 from mesh.daemon.jobs.appointments import MAX_APPOINTMENTS, Appointments, shortened
@@ -14,13 +13,10 @@ from mesh.daemon.jobs.ids import new_id
 from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.owner.succession.claims import ORPHANS, WITHDRAWN, orphan_rows, orphans_of, owned
 from mesh.daemon.owner.succession.order import SUCCESSORS, first, successors
-from mesh.daemon.owner.succession.record import MAX_JOB_BYTES, MAX_REQUESTS, MAX_TOKENS, RecordCopy, SuccessorCursor
+from mesh.daemon.owner.succession.record import MAX_JOB_BYTES, RecordedJob
 from mesh.daemon.owner.succession.verdict import SuccessionVerdict, judge
 from mesh.gossip.state.values import pack_value
 from mesh.protocol.observed import Observed, SeenRing, SeenWorker
-from mesh.sampling import SamplingParams
-from mesh.wire.limits import MAX_REPLY_BYTES
-from mesh.wire.v1 import mesh_pb2, peer_pb2
 from topology import Constraints
 from topology.snapshot import Site, Snapshot
 
@@ -154,61 +150,9 @@ def test_a_job_that_a_user_ended_is_nobodys_but_only_its_owners_may_say_so():
 # -- the record
 
 
-@dataclass
-class FakeStream:
-    message: mesh_pb2.GenerateRequest
-    user: str = "ada"
-    tokens: list = field(default_factory=list)
-    over: bool = False
-
-
-def stream(name, **sampling):
-    return FakeStream(mesh_pb2.GenerateRequest(job="j", request=name, sampling=SamplingParams(**sampling).pack()))
-
-
-@given(st.lists(st.tuples(st.sampled_from("pqr"), st.sampled_from(["token", "end", "tell"])), max_size=60))
-@example([("p", what) for what in ("token", "token", "tell", "end", "token", "tell")])  # asked again under its id
-def test_a_record_is_what_its_owner_had_when_it_told_it(happenings):
-    live, told, record = {}, SuccessorCursor(), RecordCopy()
-    for name, what in happenings:
-        if what == "token":
-            live.setdefault(name, stream(name)).tokens.append(len(live[name].tokens) if name in live else 0)
-        elif what == "end":
-            live.pop(name, None)
-        else:
-            delta = told.delta(b"job", live.values())
-            if delta is not None:
-                record.apply(peer_pb2.JobRecord.FromString(delta.SerializeToString()))
-            assert {kept.message.request: kept.tokens for kept in record.requests()} == {
-                name: each.tokens for name, each in live.items()
-            }
-            assert told.delta(b"job", live.values()) is None
-    assert record.job in (b"", b"job")
-
-
-def test_a_record_is_bounded_and_an_answer_with_probabilities_is_computed_again():
-    many = [stream(f"r{number}") for number in range(MAX_REQUESTS + 5)]
-    long, scored = stream("long"), stream("scored", logprobs=1)
-    long.tokens, scored.tokens = [1] * (MAX_TOKENS + 1), [1, 2, 3]
-    delta = SuccessorCursor().delta(b"job", [scored, long, *many])
-    assert len(delta.requests) == MAX_REQUESTS and {"long"}.isdisjoint(each.id for each in delta.requests)
-    assert not delta.requests[0].tokens
-    record = RecordCopy()
-    record.apply(delta)
-    with pytest.raises(ValueError, match="more requests"):
-        record.apply(peer_pb2.JobRecord(requests=[peer_pb2.RequestRecord(id="one too many")]))
+def test_a_record_is_bounded():
     with pytest.raises(ValueError, match="a job of"):
-        record.apply(peer_pb2.JobRecord(job=bytes(MAX_JOB_BYTES + 1)))
-
-
-def test_many_requests_with_images_reach_a_new_successor_in_messages_that_it_takes():
-    many, cursor, record = [stream(f"r{number}") for number in range(40)], SuccessorCursor(), RecordCopy()
-    for each in many:
-        each.message.chat.messages.add().images.add(file=bytes(1_000_000))
-    while (delta := cursor.delta(b"job", many)) is not None:
-        assert delta.ByteSize() + MAX_JOB_BYTES < MAX_REPLY_BYTES
-        record.apply(delta)
-    assert len(list(record.requests())) == 40
+        RecordedJob.read(bytes(MAX_JOB_BYTES + 1), "j", "b")
 
 
 # -- the verdict

@@ -4,6 +4,7 @@ import math
 import threading
 from contextlib import aclosing, asynccontextmanager, nullcontext
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -11,18 +12,19 @@ import trio
 from mesh.common.codec import convert, convert_valid
 from mesh.daemon.jobs.ids import mark
 from mesh.daemon.jobs.published import PublishedJob
-from mesh.daemon.jobs.rights import Rights
 from mesh.daemon.owner.registry import Registry
-from mesh.daemon.owner.requests.streams import RequestStreams
 from mesh.daemon.services.any_job import RETURN_S, AnyJob, status_from_gossip
 from mesh.daemon.services.mesh_service import MeshServicer
 from mesh.daemon.services.search import RESTARTED_S, SUCCESSION_S, SUSPECTED_S, KnownOwner, OwnerSearch
 from mesh.daemon.services.server import AuthInterceptor, GrpcServer
 from mesh.daemon.services.slots import Slots
+from mesh.daemon.serving.servers import JobServers
+from mesh.daemon.serving.state import ServedJob
 from mesh.errors import JobNotFound, NotAllowed
 from mesh.gossip.core import Event
 from mesh.identity.users.tokens import LOCAL
 from mesh.rpc.channel import Connection
+from mesh.rpc.credentials import Credentials
 from mesh.rpc.errors import ConnectionLost
 from mesh.rpc.server_bridge import Bridge
 from mesh.wire.v1 import mesh_pb2, mesh_pb2_grpc
@@ -90,9 +92,8 @@ async def test_a_stream_goes_on_as_soon_as_its_job_has_another_owner(autojump_cl
 class Peer(Registry):
     """One peer's jobs and its calls. Its requests get a token and then wait for ever; `ended` are those that did."""
 
-    def __init__(self, site, nursery, elsewhere=()):
+    def __init__(self, site, nursery, elsewhere=(), *, has_identity=True):
         self._site, self._coordinators, self._closing = site, {}, False
-        self.requests = RequestStreams(self.usable, nursery.start_soon)
         self.ended = trio.Event()
         self.addresses = {}
         view = SimpleNamespace(
@@ -103,14 +104,23 @@ class Peer(Registry):
             address=self.addresses.get,
             remote=lambda site: SimpleNamespace(check_place=trio.lowlevel.checkpoint),
         )
-        self.any_job = AnyJob(self, view, lambda: dict(elsewhere), lambda site, caller, proof: None)
+        servers = JobServers(site, view, None, None, nursery.start_soon, find_model=None, claim=None)
+        if site == "a":
+            job = ServedJob("j", site, site, None)
+            servers._servers["j"] = SimpleNamespace(job=job, is_ready=True, check_use=AsyncMock(), serve=self._serve)
+        self.requests = servers.streams
+        self.any_job = AnyJob(
+            self,
+            view,
+            lambda: dict(elsewhere),
+            lambda site, caller, proof: Credentials(None, str),
+            servers=servers,
+            has_identity=has_identity,
+        )
         nothing = {"logs": None, "events": None}
         self.servicer = MeshServicer(self, view, None, self.any_job, caller=lambda metadata: LOCAL, **nothing)
 
-    def usable(self, user, job):
-        return SimpleNamespace(job=SimpleNamespace(rights=Rights(user.name), state="ready"), serve=self._serve)
-
-    async def _serve(self, message, emit, *, spend, user):
+    async def _serve(self, message, emit, user):
         try:
             emit(mesh_pb2.GenerateEvent(token_ids=[7]))
             await trio.sleep_forever()
@@ -121,9 +131,9 @@ class Peer(Registry):
 @asynccontextmanager
 async def two_peers(monkeypatch):
     """The first owns the job, and clients talk to the second. A request whose client may come back waits for ever."""
-    monkeypatch.setattr("mesh.daemon.owner.requests.streams.RETURN_S", math.inf)
+    monkeypatch.setattr("mesh.daemon.serving.streams.RETURN_S", math.inf)
     async with trio.open_nursery() as nursery:
-        owner, entry = Peer("a", nursery), Peer("b", nursery, {"j": ("a", PublishedJob())}.items())
+        owner, entry = (Peer(site, nursery, {"j": ("a", PublishedJob())}, has_identity=False) for site in "ab")
         servers = []
         for peer in (owner, entry):
             service = (mesh_pb2_grpc.add_MeshServicer_to_server, peer.servicer)
@@ -165,7 +175,7 @@ async def test_a_client_that_closes_its_connection_ends_its_request_at_the_owner
 
 
 async def test_a_client_of_the_http_port_that_goes_ends_its_request_at_the_owner_at_once(monkeypatch):
-    monkeypatch.setattr("mesh.daemon.owner.requests.streams.CHANGE_S", math.inf)
+    monkeypatch.setattr("mesh.daemon.serving.streams.CHANGE_S", math.inf)
     async with two_peers(monkeypatch) as (owner, entry):
         async with aclosing(entry.any_job.generate(ask(), LOCAL, "")) as events:
             await token(events)
@@ -246,7 +256,9 @@ def test_another_sites_job_is_listed_with_its_sites(entry, sites):
 @pytest.mark.parametrize(("kind", "arrived_at"), [("joined", 500), ("restarted", 500), ("dead", 0)])
 async def test_a_job_is_expected_back_for_a_while_after_a_site_starts(nursery, autojump_clock, kind, arrived_at):
     entries = {"short": ("a", PublishedJob()), "stored": ("a", PublishedJob(dormant=1))}
-    jobs = AnyJob([], SimpleNamespace(site="b"), lambda: entries, None, has_identity=False, restart_wait_s=120)
+    jobs = AnyJob(
+        [], SimpleNamespace(site="b"), lambda: entries, None, servers=None, has_identity=False, restart_wait_s=120
+    )
     send, events = trio.open_memory_channel(1)
     nursery.start_soon(jobs.run, lambda: nullcontext(events))
     await trio.sleep(500)

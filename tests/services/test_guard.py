@@ -50,7 +50,7 @@ class AnyIdentity(identity_pb2_grpc.IdentityServicer):
         return identity_pb2.TokenList()
 
 
-for missing in ("Prepare", "Connect", "Start", "Stop", "Displace", "Release", "Events", "Gossip", "Keys"):
+for missing in ("Prepare", "Connect", "Stop", "Displace", "Release", "Events", "Gossip", "Keys"):
     setattr(AnyPeer, missing, lambda self, request, context: peer_pb2.Done())
 for missing in ("Topology", "Plan", "Jobs", "Cancel", "Generate"):
     setattr(AnyMesh, missing, lambda self, request, context: mesh_pb2.Document())

@@ -10,9 +10,9 @@ import pytest
 import trio
 
 from mesh.daemon.jobs.memory import LOWEST, Claim
+from mesh.daemon.jobs.quotas import check_jobs
 from mesh.daemon.owner.deployment.eviction import evict_when_idle
 from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.owner.quotas import check_jobs
 from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.daemon.services.on_demand import OnDemand
 from mesh.daemon.trust.guard import user_of
@@ -76,7 +76,7 @@ async def test_a_request_that_its_turn_cannot_help_is_refused_without_waiting(nu
     starter, _ = on_demand(nursery)
     starter.loading["other"] = 300
     if refusal is QuotaExceeded:
-        starter._registry.requests.check_quota.side_effect = refusal
+        starter._registry.check_quota.side_effect = refusal
     elif refusal is RequestError:
         starter._prospects.check.side_effect = refusal
     else:

@@ -10,8 +10,8 @@ from mesh.daemon.owner.planning import capacity
 from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.daemon.owner.restart.stored import StoredJob
 from mesh.daemon.owner.succession import replication
+from mesh.daemon.serving.messages import Report, RingReport
 from mesh.errors import ModelError, NotAllowed, PeerUnreachable, PlanError
-from mesh.wire.v1 import peer_pb2
 from mesh.wire.v1.mesh_pb2 import DrainRequest
 from simulations.peers import peer
 from simulations.peers.injector import YEAR_S
@@ -164,7 +164,8 @@ def test_a_keep_alive_goes_on_over_a_restart(down_s, comes_back):
 def test_embeddings_renew_a_keep_alive_though_they_generate_no_tokens():
     def embed_at_the_rings_site():
         for coordinator in mesh.sites["a"].registry:
-            coordinator.rings.lead.serving.note_direct(peer_pb2.DirectEvent(prompt_tokens=9))
+            report = Report(arrivals=["a"], rings={coordinator.job.id: RingReport(results=1)})
+            coordinator.requests.take(coordinator.requests._links["a"], report, is_latest=False)
 
     with running("a", gib=16.0) as mesh:
         mesh.cancel("a", mesh.submit(foreground=True), unless_shared=True, keep_alive_s=60)
@@ -350,7 +351,7 @@ def test_an_owner_keeps_its_job_if_one_site_is_off_for_the_night_and_the_other_i
 def test_a_job_that_was_yielded_to_a_site_that_does_not_have_it_comes_back():
     with running("ab") as mesh:
         job, site = mesh.submit(), mesh.sites["a"]
-        site.process.call(site.registry.give_up, job.id, "b")
+        site.process.call(site.registry.give_up, job.id)
         assert mesh.served().id == job.id and mesh.answers("b", job)
 
 

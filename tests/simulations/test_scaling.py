@@ -11,8 +11,8 @@ from mesh.daemon.owner.deployment import eviction
 from mesh.daemon.owner.planning import demand
 from mesh.errors import JobCancelled, NotAllowed
 from mesh.identity.users.quota import Quota
-from mesh.wire.v1 import peer_pb2
 from simulations.peers.tokens import tokens_of
+from tests.support.simulations.long_answers import long_answer
 from tests.support.simulations.sites import running
 
 
@@ -58,9 +58,9 @@ def replicas(job):
     return sorted(plan.sites for plan in job.scaled_plans.values())
 
 
-def at_owner(mesh, job):
-    """How many requests have passed the job's owner."""
-    return mesh.sites[job.owner].registry.get(job.id).requests.recoveries.total()
+def at_lead(mesh, job):
+    """How many requests have ended on the job's first ring, which is at its owner's site."""
+    return mesh.sites[job.owner].registry.get(job.id).rings.lead.serving.recoveries.total()
 
 
 @pytest.fixture
@@ -77,10 +77,10 @@ def scaled():
 def test_a_replica_comes_to_the_callers_answers_them_there_and_goes_with_the_load(scaled, monkeypatch):
     mesh, job = scaled
     assert '"share": 0.5' in job.status().plan_json
-    before, tokens = at_owner(mesh, job), mesh.sites["a"].registry.get(job.id).requests.tokens_total
+    before, tokens = at_lead(mesh, job), mesh.sites["a"].registry.get(job.id).requests.tokens_total
     mesh.ask("c", generate(job, prompt_of(50)))
     mesh.wait(1)
-    assert at_owner(mesh, job) == before
+    assert at_lead(mesh, job) == before
     assert mesh.sites["a"].registry.get(job.id).requests.tokens_total == tokens + 4
     monkeypatch.setattr(demand, "COOLDOWN_S", 5.0)
     mesh.until(lambda: not job.scaled_plans)
@@ -112,40 +112,37 @@ def test_a_request_whose_prefix_another_ring_has_goes_there(scaled):
     mesh, job = scaled
     mesh.ask("a", generate(job, prompt_of(50)), "ada")
     mesh.wait(1)
-    before, hits = at_owner(mesh, job), mesh.simulation.floor.counts["prefix_hits"]
+    before, hits = at_lead(mesh, job), mesh.simulation.floor.counts["prefix_hits"]
     mesh.ask("c", generate(job, [*prompt_of(50), 77]), "ada")
-    assert (at_owner(mesh, job), mesh.simulation.floor.counts["prefix_hits"]) == (before + 1, hits + 1)
+    mesh.wait(1)
+    assert (at_lead(mesh, job), mesh.simulation.floor.counts["prefix_hits"]) == (before + 1, hits + 1)
 
 
-def test_a_direct_answer_goes_on_at_the_owner_when_its_worker_dies(scaled):
+def test_an_answer_at_a_replica_goes_on_at_another_ring_when_its_worker_dies(scaled):
     mesh, job = scaled
     (worker,) = (each for each in mesh.simulation.floor.workers if each.site == "c")
-    before, seen = at_owner(mesh, job), []
+    before, seen = at_lead(mesh, job), []
 
     def kill_later():
-        seen.append(at_owner(mesh, job))
+        seen.append(at_lead(mesh, job))
         if len(seen) == 5:
             mesh.simulation.after(0.0, worker.kill)
 
     mesh.ask("c", generate(job, prompt_of(50), count=120, on_token=kill_later))
     mesh.wait(2)
-    assert (seen[0], at_owner(mesh, job), job.scaled_plans) == (before, before + 1, {})
+    assert (seen[0], at_lead(mesh, job), job.scaled_plans) == (before, before + 1, {})
 
 
-def test_a_rings_pace_counts_the_streams_that_its_site_answers_directly():
+def test_a_rings_pace_counts_the_streams_of_every_entry_peer():
     with running(gib=12.0) as mesh:
         job = mesh.submit({"sites": ["c"]})
-        serving = mesh.sites["a"].registry.get(job.id).rings.lead.serving
-
-        async def beside_three(client):
-            serving.note_direct(peer_pb2.DirectEvent(running=3))
-            await generate(job, prompt_of(50), count=600)(client)
-            return serving.pace
-
-        assert mesh.ask("a", beside_three).streams == pytest.approx(4)
+        for at, site in enumerate("abcc"):
+            long_answer(mesh, job, site, prompt=[20, 21 + at], tokens=1500)
+        mesh.wait(15)
+        assert mesh.sites["a"].registry.get(job.id).rings.lead.serving.last_pace.streams == pytest.approx(4)
 
 
-def test_a_direct_answer_outlasts_the_jobs_owner(scaled):
+def test_an_answer_at_a_replica_outlasts_the_jobs_owner(scaled):
     mesh, job = scaled
     mesh.simulation.after(1.0, mesh.sites["a"].kill)
     mesh.ask("c", generate(job, prompt_of(50), count=400))
@@ -162,9 +159,10 @@ def test_a_site_with_a_replica_refuses_whom_the_owner_refuses(scaled):
 
     mesh.ask("a", grant)
     mesh.wait(1)
-    before = at_owner(mesh, job)
+    before = at_lead(mesh, job)
     mesh.ask("c", generate(job, prompt_of(50)), "eve")
-    assert at_owner(mesh, job) == before
+    mesh.wait(1)
+    assert at_lead(mesh, job) == before
 
 
 def test_another_model_takes_a_replicas_memory(scaled):

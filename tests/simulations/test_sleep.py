@@ -238,7 +238,8 @@ def test_only_the_users_whom_its_owner_allows_wake_a_site():
 
 def test_what_is_refused_wakes_nothing_also_after_a_restart(monkeypatch):
     kim = User("kim", quota=Quota(tokens_per_minute=3))
-    monkeypatch.setattr("mesh.daemon.services.any_job.user_of", lambda caller, site: kim)
+    for module in ("any_job", "entry"):
+        monkeypatch.setattr(f"mesh.daemon.services.{module}.user_of", lambda caller, site: kim)
 
     async def ask(client, prompt):
         return await (await client.job(job.id)).generate(prompt, max_tokens=3)

@@ -10,7 +10,7 @@ import pytest
 from mesh.common.codec import decode, encode
 from mesh.daemon.jobs.progress import weight_sizes
 from mesh.daemon.owner.planning.changes import STEADY_S, Changes
-from mesh.daemon.owner.requests.pass_log import PassLog
+from mesh.daemon.serving.pass_log import PassLog
 from mesh.protocol.assignment import assignments
 from tests.support.topology.ggml_shards import GBIT, MODEL, Q4, SHARDING, near, peer
 from tests.support.topology.meshes import MIB, assert_covers, mesh, site

@@ -6,7 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from mesh.daemon.owner.requests.adapters import chosen
+from mesh.daemon.serving.adapters import chosen
 from mesh.errors import ModelError, RequestError
 from mesh.frontend.prompts import prepare
 from mesh.models.text.tokenizer import Text

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mesh.daemon.owner.deployment.resumption import begin, resume
+from mesh.daemon.serving.resumption import begin, resume
 from mesh.protocol.worker import FailureEvent, ResumeRequest, StartGeneration, StopGeneration, WorkerRequest
 from mesh.wire.v1 import peer_pb2
 from mesh.worker.backends.contract import BatchSlice

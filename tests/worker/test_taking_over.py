@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from mesh.daemon.host.worker_messages import from_event
 from mesh.daemon.owner.deployment.holdings import Holdings
-from mesh.daemon.owner.deployment.resumption import followed, resume
+from mesh.daemon.serving.resumption import followed, resume
 from mesh.errors import WorkerError
 from mesh.protocol.worker import Connect, FailureEvent, HoldsEvent, Neighbour, StopGeneration
 from mesh.wire.v1 import peer_pb2

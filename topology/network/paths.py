@@ -198,6 +198,15 @@ def _without_cuts(snapshot: Snapshot) -> Snapshot:
     return replace(snapshot, links=tuple(links))
 
 
+def carries(snapshot: Snapshot, source: str, target: str) -> tuple[float, float]:
+    """The bandwidth in bytes/s and one-way latency in seconds between two sites; 0 within a site or if unknown."""
+    legs = snapshot.legs(source, target)
+    if source == target or not legs:
+        return 0.0, 0.0
+    limit = relay_limit(snapshot, legs[0].target) if len(legs) > 1 else math.inf
+    return min(limit, *(leg.bandwidth for leg in legs)), sum(leg.rtt_s for leg in legs) / 2
+
+
 def relay_limit(snapshot: Snapshot, name: str) -> float:
     """The bytes/s that a site relays at most; infinite if it does not say."""
     return next((_limit_of(site) for site in snapshot.sites if site.name == name), math.inf)

@@ -13,7 +13,7 @@ from mesh.client.aio.many import outcomes
 from mesh.client.aio.stream import Stream
 from mesh.client.handle import Handle, warn_of, watch_ended
 from mesh.client.progress_bar import ProgressBar
-from mesh.client.prompts import PARTS_AT_ONCE, count_of, pooling_parts, prompt_request, renumbered
+from mesh.client.prompts import PARTS_AT_ONCE, count_of, pooling_parts, prompt_request
 from mesh.client.spec import job_spec
 from mesh.errors import DeadlineExceeded, MeshError, PeerBusy, RequestError
 from mesh.protocol.documents import (
@@ -29,7 +29,7 @@ from mesh.protocol.documents import (
 from mesh.protocol.job_states import JobState
 from mesh.protocol.modelfile import Modelfile
 from mesh.protocol.options import Options, Prompt, generate_request
-from mesh.protocol.pooling import EmbedOptions, Inputs, in_order, vector_of
+from mesh.protocol.pooling import EmbedOptions, Inputs, in_order, renumbered, vector_of
 from mesh.protocol.values import Generation, JobStatus, document_from, plan_from, snapshot_from
 from mesh.rpc.channel import CANCEL_S, IDLE_S, JOB_S, PLAN_S, VERIFY_S, WAIT_S
 from mesh.wire.v1 import mesh_pb2 as pb

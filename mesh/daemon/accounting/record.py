@@ -35,9 +35,8 @@ class RingReport(Struct, frozen=True):
     cached: _Count = 0
     drafted: _Count = 0
     accepted: _Count = 0
-    turns: _Count = 0
     #: The passes that verified draft tokens.
-    drafts: _Count | None = None
+    drafts: _Count = 0
 
 
 class Phases(NamedTuple):
@@ -153,7 +152,7 @@ class RequestRecord:
         for choice in self.choices:
             choice.count_gaps()
             report = choice.report
-            totals.drafts += min(report.turns, report.drafted) if report.drafts is None else report.drafts
+            totals.drafts += report.drafts
             totals.drafted_tokens += report.drafted
             totals.accepted_tokens += report.accepted
             if choice.finish_reason and choice.prompt in self.prompts:
@@ -190,7 +189,7 @@ class ChoiceRecord:
     def add(self, event: mesh_pb2.GenerateEvent, now: float) -> None:
         """Note an event that has arrived at `now`. This runs for every token."""
         if self.admitted_at > now and event.prompt_tokens:
-            self.admitted_at = now
+            self.admitted_at, self.ring = now, event.ring
             if self.prompt is not None:
                 self._request.count_prompt(self.prompt, event.prompt_tokens)
         if count := len(event.token_ids):

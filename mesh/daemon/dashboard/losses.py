@@ -13,8 +13,8 @@ from mesh.protocol.job_states import ENDED
 from mesh.wire.v1 import mesh_pb2
 
 if TYPE_CHECKING:
+    from mesh.daemon.jobs.helpers import Helpers
     from mesh.daemon.network.view import MeshView
-    from mesh.daemon.owner.helpers import Helpers
     from mesh.daemon.owner.registry import Registry
     from mesh.daemon.services.any_job import AnyJob
 from mesh.names.entries import JobLocation

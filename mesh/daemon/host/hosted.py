@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -29,6 +30,14 @@ class OfJob(Protocol):
     def epoch(self) -> peer_pb2.Epoch: ...
 
 
+class Results:
+    """The results of one epoch, which wait until the site `server` reads them."""
+
+    def __init__(self, server: str) -> None:
+        self.server = server
+        self.send, self.receive = trio.open_memory_channel[peer_pb2.WorkerEvent](math.inf)
+
+
 @dataclass
 class HostedJob:
     """This peer's record of one ring or training, or of a worker that has left its ring."""
@@ -40,8 +49,8 @@ class HostedJob:
     #: The number of the term in which that epoch has begun.
     term: int = 0
     listeners: set[trio.MemorySendChannel[peer_pb2.WorkerEvent]] = field(default_factory=set)
-    #: Further readers of the workers' events, within the present epoch. They do not keep the workers alive.
-    observers: set[trio.MemorySendChannel[peer_pb2.WorkerEvent]] = field(default_factory=set)
+    #: What the workers say about requests in the present epoch, if the owner has named a site that reads it.
+    results: Results | None = None
     orphaned_at: float | None = None
     #: See `mesh.daemon.host.worker_cache` for these three: whether its workers are idle, when their job last seemed to
     #: go on, and whether they have left their ring and still do its work.
@@ -56,6 +65,8 @@ class HostedJob:
     shards: dict[str, Assignment] = field(default_factory=dict)
     #: The sites to which each shard's worker has channels.
     neighbours: dict[str, frozenset[str]] = field(default_factory=dict)
+    #: The epoch in which each shard's worker has last connected, which is that of its KV caches.
+    connected_in: dict[str, Epoch] = field(default_factory=dict)
     #: The latest epoch in which the owner subscribed to the job's events.
     subscribed_epoch: Epoch = (0, "")
     _subscribed: trio.Event = field(default_factory=trio.Event)
@@ -78,11 +89,12 @@ class HostedJob:
     def forget_worker(self, slot: str) -> None:
         """Free the reservation of a worker that has ended."""
         self.reserved_bytes.pop(slot, None)
+        self.connected_in.pop(slot, None)
 
     def enter(self, epoch: Epoch) -> None:
         """Obey this epoch from now on."""
         if epoch != self.epoch:
-            self.end_observers()
+            self.end_results()
         self.epoch = epoch
 
     def begin_anew(self, owner: str, now: float) -> None:
@@ -92,18 +104,25 @@ class HostedJob:
         self.subscribed_epoch, self.is_idle = (0, ""), False
 
     def emit(self, event: peer_pb2.WorkerEvent) -> None:
-        """Send a worker's event to the listeners, and to the observers that still read."""
-        self.observers = {each for each in self.observers if each.statistics().open_receive_channels}
-        for reader in (*self.listeners, *self.observers):
-            reader.send_nowait(event)
+        """Pass a worker's event on: what concerns a request only to the ring's server, and all else to the owner."""
+        is_result = event.HasField("token") or bool(event.failure.request)
+        is_present = (event.epoch.counter, event.epoch.owner) == self.epoch
+        if self.results is not None and is_present and (is_result or event.HasField("failure")):
+            with suppress(trio.BrokenResourceError):  # the server has stopped reading
+                self.results.send.send_nowait(event)
+        for listener in () if is_result else self.listeners:
+            listener.send_nowait(event)
 
-    def end_observers(self) -> None:
-        """End the events of all observers."""
-        while self.observers:
-            self.observers.pop().close()
+    def end_results(self) -> None:
+        """End the results of the present epoch."""
+        if self.results is not None:
+            self.results.send.close()
+            self.results = None
 
-    def subscribe(self, listener: trio.MemorySendChannel[peer_pb2.WorkerEvent]) -> None:
-        """Register the owner's event listener for the current epoch."""
+    def subscribe(self, listener: trio.MemorySendChannel[peer_pb2.WorkerEvent], server: str = "") -> None:
+        """Register the owner's event listener for the current epoch, and the `server` that may read its results."""
+        if server and self.results is None:
+            self.results = Results(server)
         self.listeners.add(listener)
         self.orphaned_at, self.subscribed_epoch = None, self.epoch
         self._subscribed.set()
@@ -121,6 +140,15 @@ class HostedJob:
         """
         while self.subscribed_epoch < self.epoch:
             await self._subscribed.wait()
+
+    async def results_of(self, epoch: Epoch) -> Results | None:
+        """Wait until the owner has named the reader of an epoch's results. None if that epoch is over.
+
+        The caller sets the timeout.
+        """
+        while (self.epoch[1] != epoch[1] or self.epoch[0] <= epoch[0]) and not (self.epoch == epoch and self.results):
+            await self._subscribed.wait()
+        return self.results if self.epoch == epoch else None
 
     def spare_on(self, device: str) -> int:
         """The reclaimable bytes in the KV caches of this job's workers on a device, unless they are idle."""
@@ -204,7 +232,7 @@ class HostedJobs:
 
     def drop(self, job: HostedJob) -> None:
         """Remove a record, and with its job's last record the term."""
-        job.end_observers()
+        job.end_results()
         if self.by_name.get(job.name) is job:  # else the job has begun anew while its workers ended
             del self.by_name[job.name]
         if not any(other.key == job.key for other in self):

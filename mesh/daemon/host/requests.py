@@ -21,19 +21,15 @@ from mesh.daemon.jobs.appointments import MAX_APPOINTMENT_BYTES, MAX_APPOINTMENT
 from mesh.errors import NotAllowed, RequestError
 from mesh.gossip.config import MAX_COUNTER, MAX_STREAM_BYTES
 from mesh.models.head_files import MAX_LAYERS, MAX_TAPS
-from mesh.models.vision.families import MAX_TILES
 from mesh.protocol.assignment import Assignment, grouped
-from mesh.protocol.limits import MAX_DELAY_S, MAX_IMAGE_BYTES, MAX_IMAGES, MAX_PROGRAM_BYTES, MAX_TOKENS
-from mesh.protocol.prefixes import HASH_BYTES, MAX_SENT
+from mesh.protocol.limits import MAX_DELAY_S, MAX_PROGRAM_BYTES, MAX_TOKENS
 from mesh.protocol.samples import MAX_SAMPLE_BYTES
-from mesh.sampling import MAX_SAMPLING_BYTES
 from mesh.version import PROTOCOL, THIS_RELEASE
 from topology.constraints import PRIORITIES
 from topology.model import MAX_ADAPTERS
 
 #: The prefix of the service's full method names.
 PEER = "/mesh.wire.v1.Peer/"
-_UINT32 = (1 << 32) - 1
 #: Names of jobs, sites, devices and so on. Without "/", which joins two of them.
 _WORD = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:#-]*")
 
@@ -68,6 +64,11 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         "group_failure": FieldBounds(0, 1024, free=True),
         "request": FieldBounds(1, 128),
         "content": FieldBounds(1, 64),
+        "id": FieldBounds(1, 64),
+        "session": FieldBounds(1, 64),
+        "server": FieldBounds(0, 63),
+        "lost": FieldBounds(0, 63),
+        "holder": _NAME,
         "owner": _NAME,
         "site": _NAME,
         "other": _NAME,
@@ -77,7 +78,8 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         "only_idle": FieldBounds(0, 1),
         "all_rings": FieldBounds(0, 1),
         "ends": FieldBounds(0, 1),
-        "here": FieldBounds(0, 1),
+        "is_ready": FieldBounds(0, 1),
+        "is_mirrored": FieldBounds(0, 1),
         "wants_weights": FieldBounds(0, 1),
         "preparing": FieldBounds(0, 1),
         "workload": FieldBounds(0, 16),
@@ -97,19 +99,13 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         "hello": FieldBounds(0, 256),
         "key": FieldBounds(32, 32),
         "job_key": FieldBounds(0, KEY_BYTES),
-        "cache_key": FieldBounds(0, 64),
         "root": FieldBounds(32, 32),
-        "sampling": FieldBounds(0, MAX_SAMPLING_BYTES),
         "weights": FieldBounds(0, 64 << 10),
         "draft_weights": FieldBounds(0, 64 << 10),
         "adapter_weights": FieldBounds(0, 64 << 10, max_items=MAX_ADAPTERS),
         "listing": FieldBounds(1, 512 << 10),
         "blocks": FieldBounds(0, 2 << 20),  # a bit for each MiB of a model
-        "image_file": FieldBounds(1, MAX_IMAGE_BYTES),
-        "digest": FieldBounds(16, 16),
-        "prefix": FieldBounds(HASH_BYTES, HASH_BYTES),
-        "ring": FieldBounds(0, 0),  # only a job's record has it, which is a reply
-        "record": FieldBounds(0, 8 << 20),
+        "config": FieldBounds(1, 8 << 20),
         "program": FieldBounds(0, MAX_PROGRAM_BYTES),
         "sample": FieldBounds(0, MAX_SAMPLE_BYTES),
         # numbers
@@ -120,43 +116,33 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         "rank": FieldBounds(0, 1023),
         "delay_s": FieldBounds(0, MAX_DELAY_S),
         "priority": FieldBounds(*PRIORITIES),
-        "tokens": FieldBounds(0, _UINT32, max_items=MAX_TOKENS),
-        "stop_tokens": FieldBounds(0, _UINT32, max_items=1024),
-        "prompt_tokens": FieldBounds(1, MAX_TOKENS),
-        "max_tokens": FieldBounds(1, _UINT32),
         "number": FieldBounds(0, MAX_SEQ_ID),
         "starts": FieldBounds(0, MAX_TOKENS, max_items=4096),
         "partial": FieldBounds(0, MAX_TOKENS, max_items=4096),
-        "start": FieldBounds(0, MAX_TOKENS),
         "end": FieldBounds(1, MAX_TOKENS),
-        "columns": FieldBounds(0, MAX_TOKENS),
-        "tiles": FieldBounds(0, MAX_TOKENS, max_items=MAX_TILES),
-        "tile_ends": FieldBounds(0, MAX_TOKENS, max_items=MAX_TILES),
-        "bidirectional": FieldBounds(0, 1),
         "seal": FieldBounds(0, 1),
         "late": FieldBounds(0, 1),
         "spare": FieldBounds(0, 1),
         "grows": FieldBounds(0, 1),
         "switched": FieldBounds(0, 1),
         "open": FieldBounds(0, 1),
-        "joins_tokens": FieldBounds(0, 1),
-        "undrafted": FieldBounds(0, 1),
         "state": FieldBounds(0, 1),
         "held_only": FieldBounds(0, 1),
         "download": FieldBounds(0, 1),
         "files": FieldBounds(0, 4095, max_items=4096),
         # nested messages
         "epoch": FieldBounds(0, 0),
-        "images": FieldBounds(0, 0, max_items=MAX_IMAGES),
+        "title": FieldBounds(0, 0),
         "training": FieldBounds(0, 0),
-        "prefixes": FieldBounds(0, 0, max_items=MAX_SENT),
         "neighbours": FieldBounds(0, 0, max_items=1024),
         "resumed": FieldBounds(0, 0, max_items=1024),
-        "requests": FieldBounds(0, 0, max_items=1024),
+        "rings": FieldBounds(0, 0, max_items=1024),
     }
 )
 #: Fields that name the caller: they must contain the authenticated name.
-CALLER_FIELDS = frozenset({"Epoch.owner", "DisplaceRequest.owner", "WeightsRequest.site"})
+CALLER_FIELDS = frozenset(
+    {"Epoch.owner", "DisplaceRequest.owner", "RerouteRequest.owner", "ReportsRequest.owner", "WeightsRequest.site"}
+)
 
 
 def check(request: Message, caller: str) -> None:
@@ -169,11 +155,8 @@ def check(request: Message, caller: str) -> None:
         bounds = FIELDS.get(field.name)
         if bounds is None:
             raise RequestError(f"{field.full_name} has no bounds here")
-        if field.is_repeated:
-            if len(value) > bounds.max_items:
-                raise RequestError(f"{field.name} has {len(value)} entries: the most is {bounds.max_items}")
-            if field.name in ("tokens", "stop_tokens"):
-                continue  # any number that fits the field is allowed, because the worker knows the vocabulary
+        if field.is_repeated and len(value) > bounds.max_items:
+            raise RequestError(f"{field.name} has {len(value)} entries: the most is {bounds.max_items}")
         for each in _entries(field, value):
             if isinstance(each, Message):
                 check(each, caller)

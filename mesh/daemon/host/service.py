@@ -9,10 +9,11 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from itertools import product
+from typing import Protocol
 
 import trio
 
@@ -32,12 +33,21 @@ from mesh.daemon.host.workers import WorkerPool
 from mesh.daemon.jobs.drafts import FILES
 from mesh.daemon.jobs.peers import LoadedShard, ProgressListener, unheard
 from mesh.devices.local import LocalDevice
-from mesh.errors import MeshError, PeerUnreachable, PlanError, WorkerError, is_device_fault
+from mesh.errors import MeshError, NotAllowed, PeerUnreachable, PlanError, WorkerError, is_device_fault
 from mesh.protocol.samples import RECOMPUTE, verdict_as_addresses
 from mesh.protocol.worker import BACKGROUND_ROLES
 from mesh.wire.v1 import peer_pb2
 
 logger = logging.getLogger(__name__)
+
+
+class RequestServers(Protocol):
+    """The methods of `mesh.daemon.serving.servers.JobServers` that a host calls."""
+
+    async def configure(self, request: peer_pb2.ConfigureRequest) -> bytes: ...
+    def reports(self, request: peer_pb2.ReportsRequest) -> AbstractAsyncContextManager[AsyncIterator[bytes]]: ...
+    def connected(self, request: peer_pb2.ConnectRequest) -> None: ...
+    def drop_revoked(self, site: str) -> None: ...
 
 
 class PeerService:
@@ -72,6 +82,9 @@ class PeerService:
         self.is_paused = False
         self.cache = WorkerCache(load, pool, supervisor)
         self.inventory = supervisor.inventory
+        #: The site's request servers, and what takes a `reroute`. They are made later, because they use this service.
+        self.servers: RequestServers | None = None
+        self.on_reroute: Callable[[peer_pb2.RerouteRequest], None] = lambda request: None
 
     async def drain(self) -> None:
         """Before this peer leaves, refuse new shards and wait until no worker is left. The caller sets the timeout.
@@ -216,8 +229,7 @@ class PeerService:
     async def connect(self, request: peer_pb2.ConnectRequest) -> None:
         """Open a shard's channels to its neighbours, each with the delay that this site emulates.
 
-        If the request includes a `shard`, that shard is prepared first. Any generation requests that it includes are
-        started last.
+        If the request includes a `shard`, that shard is prepared first.
         """
         if request.shard:
             await self._prepare_shard(request)
@@ -227,13 +239,12 @@ class PeerService:
         sites = frozenset(each.name.split("/")[0] for each in request.neighbours)
         if any(each.role in BACKGROUND_ROLES for each in request.neighbours):
             sites |= job.neighbours.get(request.device, frozenset())  # keep the ring's existing neighbours
-        job.neighbours[request.device] = sites
+        job.neighbours[request.device], job.connected_in[request.device] = sites, job.epoch
         await self._pool.connect(
             job.name, job.epoch, request.device, request.neighbours, request.resumed, site=self.site
         )
-        for each in request.requests:
-            with suppress(MeshError):  # the owner retries a request that gets no token, and then sees the error
-                await self.start_request(each)
+        if self.servers is not None:
+            self.servers.connected(request)
 
     async def _prepare_shard(self, request: peer_pb2.ConnectRequest) -> None:
         job = await self._begin(request)
@@ -247,6 +258,30 @@ class PeerService:
             await job.subscribed()
             return
         raise WorkerError(f"nobody listens to job {request.job} at {self.site}")
+
+    async def configure(self, request: peer_pb2.ConfigureRequest, timeout_s: float = math.inf) -> bytes:
+        """Configure this site's server of a job's requests, and return its reply."""
+        await trio.lowlevel.checkpoint()
+        return await self._servers().configure(request)
+
+    def reports(self, request: peer_pb2.ReportsRequest) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
+        """Stream the reports of that server."""
+        return self._servers().reports(request)
+
+    def _servers(self) -> RequestServers:
+        if self.servers is None:
+            raise WorkerError(f"{self.site} serves no requests")
+        return self.servers
+
+    async def reroute(self, request: peer_pb2.RerouteRequest) -> None:
+        """Learn from a job's owner which sites serve the job's requests now."""
+        self.on_reroute(request)
+
+    async def check_holder(self, request: OfJob) -> None:
+        """Raise WorkerError if a job has workers here that obey another owner than the caller, which still answers."""
+        if (term := self.load.jobs.term(request)) is not None and term.holder != request.epoch.owner:
+            await self._fencing.claim(request)
+            self.load.notify()
 
     async def start_request(self, request: peer_pb2.StartRequest) -> None:
         """Have a job's local worker begin or resume a generation request."""
@@ -293,6 +328,8 @@ class PeerService:
 
     async def drop_revoked(self, site: str) -> None:
         """A site's key was revoked: end its jobs here, and all channels to its workers."""
+        if self.servers is not None:
+            self.servers.drop_revoked(site)
         async with trio.open_nursery() as nursery:
             for job in self.load.jobs:
                 if job.epoch[1] == site:
@@ -343,32 +380,37 @@ class PeerService:
         """Subscribe to the events of the job's local workers. The subscription keeps the workers alive."""
         job = await self._begin(request)
         send, receive = trio.open_memory_channel[peer_pb2.WorkerEvent](math.inf)
-        job.subscribe(send)
+        job.subscribe(send, request.server)
         try:
-            async with aclosing(with_joined_tokens(receive)) as joined:
-                yield joined if request.joins_tokens else receive
+            yield receive
         finally:
             job.listeners.discard(send)
             if not job.listeners:
                 job.orphaned_at = job.orphaned_at or trio.current_time()
 
-    def observe(self, request: OfJob) -> trio.MemoryReceiveChannel[peer_pb2.WorkerEvent]:
-        """The events of a job's workers until its epoch or a worker ends. Raises WorkerError if it has none here."""
-        job = self.load.jobs.find(request)
-        if (
-            job is None
-            or not (job.shards and job.reserved_bytes)
-            or job.epoch != (request.epoch.counter, request.epoch.owner)
-        ):
-            raise WorkerError(f"{self.site} has no worker in that epoch of job {request.job}")
-        send, receive = trio.open_memory_channel[peer_pb2.WorkerEvent](math.inf)
-        job.observers.add(send)
-        return receive
+    @asynccontextmanager
+    async def results(
+        self, request: peer_pb2.ResultsRequest, caller: str = ""
+    ) -> AsyncIterator[AsyncIterator[peer_pb2.WorkerEvent]]:
+        """Give the site `caller` (default: this one) the tokens and failures of a ring's local workers in one epoch.
 
-    def report(self, request: OfJob, load: peer_pb2.DirectEvent) -> None:
-        """Send a job's owner the load that this site has put on its ring."""
-        if (job := self.load.jobs.find(request)) is not None:
-            job.emit(peer_pb2.WorkerEvent(epoch=request.epoch, direct=load))
+        Raises NotAllowed unless the owner has named that site as the ring's server, and WorkerError.
+        """
+        found = None
+        with trio.move_on_after(LEASE_S):  # the owner is subscribing concurrently
+            while (job := self._ring_held_by(request.job, request.holder)) is None:  # noqa: ASYNC110 - rare and short
+                await trio.sleep(LEASE_S / 500)
+            found = await job.results_of((request.counter, request.holder))
+        if found is None:
+            raise WorkerError(f"{self.site} has no worker in epoch {request.counter} of job {request.job}")
+        if found.server != (caller or self.site):
+            raise NotAllowed(f"only the site that serves the requests of job {request.job} may read its results")
+        with found.receive:
+            async with aclosing(with_joined_tokens(found.receive)) as joined:
+                yield joined
+
+    def _ring_held_by(self, ring: str, holder: str) -> HostedJob | None:
+        return next((job for job in self.load.jobs if (job.id, job.epoch[1]) == (ring, holder) and job.listeners), None)
 
     async def run(self) -> None:
         """Forward the workers' events, and enforce their leases. Runs until cancelled."""

@@ -173,7 +173,6 @@ class WorkerSupervisor:
 
     async def _stop(self, job: HostedJob, device: str) -> None:
         begun, freed = job.begun[device], trio.Event()
-        job.end_observers()
         self._ending[freed] = job.devices_of(device)
         self._stops += (stop := Counter([(job.name, device)]))
         self._load.notify()
@@ -188,7 +187,6 @@ class WorkerSupervisor:
                     each.worker_ended(job, device)
                 job.forget_worker(device)
                 job.shards.pop(device, None)
-                job.end_observers()  # a delegation may have come while the worker ended
                 self._load.activity.forget(job.name, device)
 
     @asynccontextmanager

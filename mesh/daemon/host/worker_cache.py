@@ -179,6 +179,7 @@ class WorkerCache:
     def _drop_caches(self, job: HostedJob, slot: str) -> None:
         self._pool.suspend(job.name, slot, forgets=True)
         job.shards[slot] = job.shards[slot].changed(epoch=_NO_EPOCH)
+        job.connected_in.pop(slot, None)
 
     def _move(self, source: HostedJob, slot: str, target: HostedJob, new_slot: str) -> None:
         self._pool.rename(source.name, slot, target.name, new_slot)
@@ -186,15 +187,21 @@ class WorkerCache:
         target.spare_bytes[new_slot] = source.spare_bytes.get(slot, 0)
         target.shards[new_slot] = source.shards.pop(slot).changed(job=target.name)
         target.neighbours[new_slot] = source.neighbours.pop(slot, frozenset())
+        if slot in source.connected_in:
+            target.connected_in[new_slot] = source.connected_in.pop(slot)
         target.begun[new_slot] += 1
         source.begun[slot] += 1
-        source.end_observers()
         self._load.activity.forget(source.name, slot)
 
 
 def _precedes(job: HostedJob, slot: str, epoch: peer_pb2.Epoch) -> bool:
-    """Whether a worker's last epoch lies in the past of a call's. Both sides of a partition count the same epochs."""
-    counter, owner = job.shards[slot].epoch
+    """Whether a worker's KV caches are from the past of a call's epoch. Both sides of a partition count alike.
+
+    An epoch for which the worker has only loaded, such as that of an owner who returns too late, counts only if the
+    worker would refuse the call because of it.
+    """
+    obeyed = job.shards[slot].epoch
+    counter, owner = job.connected_in.get(slot, obeyed) if obeyed < (epoch.counter, epoch.owner) else obeyed
     # A site that takes a job over may have owned it before, on the losing side.
     is_own = owner == epoch.owner and (job.term == epoch.term or not epoch.predecessor)
     return (counter, owner) == _NO_EPOCH or (counter < epoch.counter and (is_own or owner == epoch.predecessor))

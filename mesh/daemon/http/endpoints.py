@@ -61,7 +61,7 @@ Events = AsyncGenerator[mesh_pb2.GenerateEvent]
 
 
 class Read(Protocol):
-    """Parses a body. Implemented by `mesh.daemon.owner.helpers.Helpers.read`."""
+    """Parses a body. Implemented by `mesh.daemon.jobs.helpers.Helpers.read`."""
 
     async def __call__(
         self, kind: str, body: bytes, response_id: str, modelfile: Modelfile | None = None

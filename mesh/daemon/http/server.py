@@ -254,7 +254,7 @@ async def _bound(bind: str) -> socket.socket:
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind(where)
-        listener.listen()  # here, so that a port in use is noticed before anything is served
+        listener.listen(_MAX_CONNECTIONS)  # here, so that a port in use is noticed before anything is served
     except OSError as error:
         listener.close()
         if error.errno == errno.EADDRINUSE:

@@ -45,7 +45,7 @@ class LoadedShard(NamedTuple):
 
 
 class PeerCalls(Protocol):
-    """The RPCs that a job's owner makes to one peer.
+    """The RPCs that a job's owner or server makes to one peer.
 
     Each raises PeerUnreachable if the peer does not answer, and otherwise any error that the peer returns.
     """
@@ -65,8 +65,22 @@ class PeerCalls(Protocol):
         """Have a worker of the peer open its channels to the neighbouring workers. Returns when all are open."""
         ...
 
-    async def start_request(self, request: peer_pb2.StartRequest) -> None:
-        """Start or resume an inference request at the peer's worker."""
+    async def configure(self, request: peer_pb2.ConfigureRequest, timeout_s: float) -> bytes:
+        """Configure the peer's server of a job's requests, and return its reply: see `mesh.daemon.serving`."""
+        ...
+
+    def reports(self, request: peer_pb2.ReportsRequest) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
+        """Stream the reports of that server."""
+        ...
+
+    async def reroute(self, request: peer_pb2.RerouteRequest) -> None:
+        """Tell an entry peer which sites serve a job's requests now."""
+        ...
+
+    def results(
+        self, request: peer_pb2.ResultsRequest
+    ) -> AbstractAsyncContextManager[AsyncIterator[peer_pb2.WorkerEvent]]:
+        """For a ring's server: stream the tokens and the failures of the ring's workers at this peer in one epoch."""
         ...
 
     async def stop_request(self, request: peer_pb2.StopRequest) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, NamedTuple
 
 from msgspec import Meta, Struct
 from msgspec.structs import astuple
@@ -15,6 +15,19 @@ from topology.plan import FallbackMemory
 
 #: Bytes of memory by `site/device`. A float also takes an integer.
 Sizes = Mapping[str, Annotated[float, Meta(ge=0, le=1 << 46)]]
+
+
+class RingAddress(NamedTuple):
+    """Where a ring's requests go."""
+
+    ring: str
+    #: The site of its server; empty just after that was lost.
+    site: str
+    is_ready: bool
+    #: Whether its requests keep their KV caches if that site is lost.
+    is_mirrored: bool
+    #: The site of its former server, if that was lost and so redirects no request.
+    lost: str = ""
 
 
 class PublishedJob(Struct, rename={"granted": "for"}):
@@ -74,6 +87,9 @@ class PublishedJob(Struct, rename={"granted": "for"}):
     fallbacks: tuple[tuple[tuple[str, ...], Sizes, bool], ...] = ()
     #: See `OwnedJob.observed`. Read it with `seen`.
     observed: Observed = Observed()
+    #: See `OwnedJob.addresses`.
+    addresses: tuple[RingAddress, ...] = ()
+    addresses_version: Natural = 0
 
     @property
     def fallback_memory(self) -> tuple[FallbackMemory, ...]:

@@ -196,10 +196,6 @@ class RemotePeer(Connection):
         """Have the peer open a shard's channels to its neighbours, and wait until all are open."""
         await self._ask(self._peer.Connect, request, "connect", CONNECT_DEADLINE_S)
 
-    async def start_request(self, request: peer_pb2.StartRequest) -> None:
-        """Have the peer's workers begin or resume a generation request."""
-        await self._ask(self._peer.Start, request, "start", CALL_DEADLINE_S)
-
     async def stop_request(self, request: peer_pb2.StopRequest) -> None:
         """Have the peer's workers end a generation request early."""
         await self._ask(self._peer.Stop, request, "stop", CALL_DEADLINE_S)
@@ -232,9 +228,28 @@ class RemotePeer(Connection):
         """
         await self._ask(self._peer.Displace, request, "displace", DISPLACE_DEADLINE_S)
 
-    async def delegate(self, request: peer_pb2.DelegateRequest) -> None:
-        """Let the peer start its own callers' requests on its ring of a job."""
-        await self._ask(self._peer.Delegate, request, "delegate", CALL_DEADLINE_S)
+    async def configure(self, request: peer_pb2.ConfigureRequest, timeout_s: float) -> bytes:
+        """Configure the peer's server of a job's requests, and return its reply."""
+        return bytes((await self._ask(self._peer.Configure, request, "configure", timeout_s)).data)
+
+    @asynccontextmanager
+    async def reports(self, request: peer_pb2.ReportsRequest) -> AsyncIterator[AsyncIterator[bytes]]:
+        """Stream the reports of that server."""
+        async with (
+            self._stream(self._peer.Reports, request, "reports") as packets,
+            aclosing(packet.data async for packet in packets) as reports,
+        ):
+            yield reports
+
+    async def reroute(self, request: peer_pb2.RerouteRequest) -> None:
+        """Tell the peer which sites serve a job's requests now."""
+        await self._ask(self._peer.Reroute, request, "reroute", CALL_DEADLINE_S)
+
+    def results(
+        self, request: peer_pb2.ResultsRequest
+    ) -> AbstractAsyncContextManager[AsyncIterator[peer_pb2.WorkerEvent]]:
+        """Open the stream of a ring's results at the peer. See `PeerCalls.results`."""
+        return self._stream(self._peer.Results, request, "results")
 
     async def ping(self, timeout_s: float, *, late: bool = False) -> None:
         """Check that the peer answers within `timeout_s`. Raises PeerUnreachable or DeadlineExceeded.

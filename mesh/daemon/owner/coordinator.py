@@ -6,6 +6,7 @@
   ring, and a submission's path continues there.
 - `rings.reconciler` starts and ends further rings, standbys and mirrors.
 - `rings.survival` says what a loss would cost, has spare copies made, and restores the job's goal.
+- `requests.job_traffic` configures the servers at which the job's requests arrive, and reads their figures.
 - `_publish_observed` tells watchers and other sites when the hosts report something new about the job's workers.
 
 The job fails when its last hope does: a ring that gives up while no other ring covers it. The base class, `Workload`,
@@ -23,21 +24,19 @@ import trio
 
 from mesh.daemon.jobs.drafts import Drafters
 from mesh.daemon.jobs.fetch import HubDownloads
+from mesh.daemon.jobs.helpers import Helpers
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
-from mesh.daemon.jobs.rights import User
+from mesh.daemon.jobs.quotas import Meter
 from mesh.daemon.owner.deployment.unused import end_excluded_workers
-from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.capacity import recovery_timeout_s
 from mesh.daemon.owner.planning.growth import ContextGrowth
 from mesh.daemon.owner.planning.planning import PlanningAids
 from mesh.daemon.owner.planning.waking import ModelSources
-from mesh.daemon.owner.requests.cache_keys import CacheKeys
 from mesh.daemon.owner.requests.counters import RequestTotals
-from mesh.daemon.owner.requests.manager import RequestManager
-from mesh.daemon.owner.requests.request import EventSink
-from mesh.daemon.owner.requests.router import RequestRouter
+from mesh.daemon.owner.requests.job_traffic import JobTraffic
+from mesh.daemon.owner.requests.ring_traffic import RingTraffic
 from mesh.daemon.owner.ring_state import RingState
 from mesh.daemon.owner.rings.context import Admit, JobContext
 from mesh.daemon.owner.rings.job_rings import JobRings
@@ -46,8 +45,8 @@ from mesh.daemon.owner.rings.reconciler import Reconciler
 from mesh.daemon.owner.rings.runner import RingRunner
 from mesh.daemon.owner.rings.survival import SurvivalWatch
 from mesh.daemon.owner.workload import Workload
+from mesh.daemon.serving.messages import Grow
 from mesh.errors import UNLOADED, JobCancelled, MeshError
-from mesh.wire.v1 import mesh_pb2
 from topology import Plan
 
 logger = logging.getLogger(__name__)
@@ -75,7 +74,7 @@ class OtherJobs(Protocol):
 class Coordinator(Workload):
     """The owner's control loop for a job that serves a model. Runs until the job is cancelled or fails."""
 
-    requests: RequestRouter
+    requests: JobTraffic
 
     def __init__(
         self,
@@ -92,6 +91,7 @@ class Coordinator(Workload):
         drafters: Drafters | None = None,
         hub: HubDownloads | None = None,
         sources: ModelSources | None = None,
+        meter: Meter | None = None,
     ) -> None:
         """Set up the coordinator. `run` starts it.
 
@@ -108,11 +108,11 @@ class Coordinator(Workload):
             drafters: Finds draft models.
             hub: Gets models from the hub. Without it, nothing is downloaded.
             sources: Tells whether a model's files were replaced, or lie only at sleeping sites.
+            meter: Counts the requests of users with a quota.
         """
         super().__init__(job, on_change)
         job.hosts = view
         self._sources = sources
-        self.cache_keys = CacheKeys(job, view, spawn)
         quota_left = partial(other_jobs.quota_left, job)
         self._context = JobContext(
             job=job,
@@ -131,13 +131,20 @@ class Coordinator(Workload):
                 cached_plan=partial(other_jobs.cached_plan, job),
             ),
             sources=sources,
-            cache_keys=self.cache_keys,
             served=served,
             spawn=spawn,
             quota_left=quota_left,
         )
-        #: Takes all requests for the job, and chooses a ring for each.
-        self.requests = RequestRouter(job, view, self._managers, self._grow, partial(recovery_timeout_s, job))
+        #: Says where the job's requests are served, and has their figures.
+        self.requests = JobTraffic(
+            job,
+            view,
+            self._traffic,
+            meter=meter or Meter(),
+            grow=self._grow,
+            timeout_s=partial(recovery_timeout_s, job),
+            publish=on_change,
+        )
         self.rings = JobRings(self._context, admit)
         #: Lengthens the job's context when a request or a submission needs more.
         self.growth = ContextGrowth(job, view, self.rings, can_reload=self.can_reload, spawn=spawn)
@@ -148,13 +155,16 @@ class Coordinator(Workload):
         #: It exists only while the rings run.
         self._reconciler: Reconciler | None = None
 
-    def _managers(self) -> list[RequestManager]:
+    def _traffic(self) -> list[RingTraffic]:
         return [runner.serving for runner in self.rings.with_ending]
 
-    async def _grow(
-        self, message: mesh_pb2.GenerateRequest, user: User, emit: EventSink, tokens: int, generated: int
-    ) -> None:
-        await self.growth.for_request(message, user, emit, tokens, generated)
+    async def _grow(self, ask: Grow) -> None:
+        await self.growth.for_request(ask)
+
+    async def run(self) -> None:
+        """Run the job until it has ended: see `Workload.run`. Its servers hear of that afterwards."""
+        self._context.spawn(self.requests.run, lambda: self.handed_over or self.job.ownership.yielded)
+        await super().run()
 
     async def _run(self) -> None:
         """Run the job's tasks, until it fails or is cancelled."""
@@ -289,7 +299,7 @@ class Coordinator(Workload):
         await self.rings.release()
 
     def _changed(self) -> None:
-        """Wake the requests that wait for a ring, and publish the job."""
+        """Tell the job's servers, and publish the job."""
         if not self.job.is_ready:
             self.job.idle = []  # nothing keeps it current until the next epoch serves
         self.requests.wake()

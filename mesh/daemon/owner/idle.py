@@ -23,9 +23,14 @@ def is_idle(coordinator: Workload) -> bool:
     return not coordinator.requests.is_busy and (coordinator.job.is_ready or coordinator.job.is_asleep)
 
 
+async def is_surely_idle(coordinator: Workload) -> bool:
+    """As `is_idle`, after asking the job's servers. No request begins before the caller next waits."""
+    return is_idle(coordinator) and await coordinator.requests.confirm_idle() and is_idle(coordinator)
+
+
 async def unload_when_idle(coordinator: Workload) -> None:
     """Unload a job as soon as it is idle. Returns then, or when it has ended."""
-    while not (is_idle(coordinator) or coordinator.job.ended):
+    while not (coordinator.job.ended or await is_surely_idle(coordinator)):
         with trio.move_on_after(POLL_S):
             await coordinator.job.changed()
     coordinator.unload()
@@ -44,8 +49,9 @@ async def end_when_idle(coordinator: Workload) -> None:
     job = coordinator.job
     job.kept_at_s = trio.current_time()  # a successor does not know when it was used
     while not job.ended:
-        if (left_s := ends_in_s(coordinator)) <= 0:
-            coordinator.unload()
+        if (left_s := ends_in_s(coordinator)) <= 0 and await is_surely_idle(coordinator):
+            if ends_in_s(coordinator) <= 0:
+                coordinator.unload()
             continue
         was_kept = job.held or not (job.is_ready or job.is_asleep)
         with trio.move_on_after(max(POLL_S, left_s)):

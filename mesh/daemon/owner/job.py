@@ -10,6 +10,7 @@ import trio
 
 from mesh.daemon.jobs.memory import LOWEST, Claimant, Purpose
 from mesh.daemon.jobs.progress import JobProgress
+from mesh.daemon.jobs.published import RingAddress
 from mesh.daemon.jobs.rights import Rights
 from mesh.daemon.owner.observing import Hosts, observe
 from mesh.daemon.owner.recovery import RecoveryLog
@@ -81,6 +82,10 @@ class OwnedJob(RingSet):
     #: The tokens that it usually has in flight while it has requests.
     recent_positions: int = PREFILL_TOKENS
 
+    #: Which site serves the requests of each ring, the lead first, and how often that has changed under this owner.
+    addresses: tuple[RingAddress, ...] = ()
+    addresses_version: int = 0
+
     #: The ids of the scaled rings that are idle, and the job's own id if it is.
     idle: list[str] = field(default_factory=list)
 
@@ -96,7 +101,7 @@ class OwnedJob(RingSet):
 
     def __post_init__(self) -> None:
         if not (self.rings or self.workload):
-            first = RingState(self.id, self, state=self.state, counter=self.counter, plan=self.plan, breaks=self.breaks)
+            first = RingState(self.id, self, state=self.state, counter=self.counter, plan=self.plan)
             first.is_placed = self.plan is not None
             self.rings = (first,)
 

@@ -8,10 +8,9 @@ from __future__ import annotations
 import math
 from collections import Counter
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from typing import Annotated, Any, Final, Self
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from mesh.daemon.jobs.ids import job_of_ring
 from mesh.daemon.jobs.memory import Purpose
@@ -24,13 +23,10 @@ from mesh.daemon.owner.state.ownership import Ownership
 from mesh.daemon.owner.state.successors import Successors
 from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.gossip.config import MAX_COUNTER
-from mesh.names.entries import ModelFile
-from mesh.names.fingerprint import UNKNOWN, Fingerprint
+from mesh.names.fingerprint import UNKNOWN
 from mesh.protocol.job_states import JobState
-from mesh.weights.locate import shown
 from topology import Plan
 from topology.constraints import GOAL_KEYS
-from topology.model import ModelSpec
 
 #: The maximum memory of one device, the same bound as in gossip.
 MAX_BYTES: Final = 1 << 46
@@ -79,7 +75,6 @@ class RingRecord:
             plan=self.plan,
             next_plan=self.target,
             home=self.home,
-            breaks=job.breaks,
             is_placed=self.is_placed and self.plan is not None,
             overrides=SCALED if self.is_scaled else {} if self.has_standbys else WITHOUT_STANDBYS,
             scaled_for=Purpose.GUEST if self.is_scaled else None,  # its callers are unknown, so it evicts no job
@@ -126,7 +121,6 @@ class JobRecord:
     foreground: dict[str, int] = field(default_factory=dict)
     claimed_bytes: int = 0
     dials: dict[tuple[str, str], str] = field(default_factory=dict)
-    breaks: dict[str, tuple[int, int]] = field(default_factory=dict)
     idempotency_keys: tuple[str, ...] = ()
     workload: str = ""
     work: bytes = b""
@@ -171,7 +165,6 @@ class JobRecord:
             answered_in={ring.id: ring.answered_in for ring in job.rings},
             claimed_bytes=job.claimed_bytes,
             dials=job.dials,
-            breaks=job.breaks,
             idempotency_keys=job.idempotency_keys,
             is_unloaded=job.is_unloaded,
         )
@@ -210,7 +203,6 @@ class JobRecord:
             fingerprint=self.info.fingerprint if self.info and self.info.spec.default_adapter is None else UNKNOWN,
             claimed_bytes=self.claimed_bytes,
             dials=dict(self.dials),
-            breaks=self.breaks,
             idempotency_keys=self.idempotency_keys,
             is_unloaded=self.is_unloaded,
             workload=self.workload,
@@ -223,58 +215,6 @@ class JobRecord:
         for ring in job.rings:
             ring.answered_in = self.answered_in.get(ring.id, 0)
         return job
-
-
-class InfoDocument(Struct, omit_defaults=True):
-    """A `ModelInfo` without its local paths."""
-
-    spec: dict[str, Any]
-    eos: list[int]
-    content: str
-    draft: InfoDocument | None
-    named: str
-    #: `Fingerprint.sampled`, which every site can compare.
-    fingerprint: Annotated[str, Meta(max_length=32)] = ""
-    is_withheld: bool = False
-    is_gated: bool = False
-    #: The `Fingerprint.sampled` of each of `ModelInfo.all_companions`, by its name.
-    companions: dict[str, str] = {}
-
-
-def info_document(info: ModelInfo) -> InfoDocument:
-    """Describe a model without its local paths, for a successor or the disk."""
-    draft = None if info.draft is None else info_document(info.draft)
-    named = shown(info.named) if info.named else ""
-    return InfoDocument(
-        dict(info.spec.to_dict()),
-        sorted(info.eos),
-        info.content,
-        draft,
-        named,
-        info.fingerprint.sampled,
-        info.is_withheld,
-        info.is_gated,
-        companions={file.name: file.fingerprint.sampled for file in info.all_companions},
-    )
-
-
-def read_info(document: InfoDocument) -> ModelInfo:
-    """The inverse of `info_document`. The result has no local paths: `SiteWeights.adopt` finds those."""
-    draft = None if document.draft is None else read_info(document.draft)
-    spec, eos = ModelSpec.from_dict(document.spec), frozenset(document.eos)
-    fingerprint = Fingerprint(sampled=document.fingerprint)
-    return ModelInfo(
-        spec,
-        Path(),
-        eos,
-        content=document.content,
-        draft=draft,
-        named=document.named,
-        fingerprint=fingerprint,
-        is_withheld=document.is_withheld,
-        is_gated=document.is_gated,
-        companions=tuple(ModelFile(name, Fingerprint(sampled=text)) for name, text in document.companions.items()),
-    )
 
 
 def check_job(job: OwnedJob) -> None:

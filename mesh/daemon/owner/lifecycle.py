@@ -36,8 +36,6 @@ class Lifecycle:
     wakes: tuple[str, ...] | None = None
     #: Why it has failed.
     error: MeshError | None = None
-    #: By request: how often in a row a ring broke under it, and how many tokens it had then.
-    breaks: dict[str, tuple[int, int]] = field(default_factory=dict)
     progress: JobProgress = field(default_factory=JobProgress)
     recovery_log: RecoveryLog = field(default_factory=RecoveryLog, repr=False)
     _changed: trio.Event = field(default_factory=trio.Event, repr=False)

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from mesh.daemon.owner.numeric_class import difference
+from mesh.daemon.serving.numeric_class import difference, numerics
 from mesh.protocol.job_states import MOVING, WAITING, JobState
 from topology.plan import Plan
 
@@ -170,7 +170,7 @@ class RecoveryLog:
         """Record the new plan of the ongoing recovery, and which layers it keeps and moves."""
         if (recovery := self.ongoing) is not None and self._former is not None:
             recovery.kept, recovery.moved = _compared(self._former, plan, recovery.lost)
-            recovery.inexact = difference(self._former, plan)
+            recovery.inexact = difference(numerics(self._former), numerics(plan))
             strategies = self._former.strategy, plan.strategy
             recovery.strategies = strategies if len(set(strategies)) > 1 else ()
             self.step("planned", now)

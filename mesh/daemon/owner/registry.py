@@ -33,15 +33,16 @@ import trio
 from mesh.common.fair_limiter import FairLimiter
 from mesh.daemon.jobs.drafts import Drafters
 from mesh.daemon.jobs.fetch import HubDownloads
+from mesh.daemon.jobs.helpers import Helpers
 from mesh.daemon.jobs.ids import id_is_of, job_of_ring, new_id
 from mesh.daemon.jobs.memory import Claim, Verdict, quota_victims, verdict_on
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
+from mesh.daemon.jobs.quotas import Meter, check_jobs, to_unload
 from mesh.daemon.jobs.rights import LOCAL, Rights, User
 from mesh.daemon.jobs.sleepers import awaited, cheapest, passed_over
 from mesh.daemon.owner.coordinator import Coordinator, Revive
-from mesh.daemon.owner.helpers import Helpers
-from mesh.daemon.owner.idle import end_when_idle, is_idle, is_pinned, unload_when_idle
+from mesh.daemon.owner.idle import end_when_idle, is_pinned, is_surely_idle, unload_when_idle
 from mesh.daemon.owner.job import MAX_KEEP_ALIVE_S, OwnedJob
 from mesh.daemon.owner.job_record import JobRecord
 from mesh.daemon.owner.metrics import JobMetrics
@@ -49,9 +50,7 @@ from mesh.daemon.owner.planning.adapters import open_with_adapters
 from mesh.daemon.owner.planning.drafting import with_draft
 from mesh.daemon.owner.planning.holders import held_up
 from mesh.daemon.owner.planning.waking import ModelSources, fitting, shortfall
-from mesh.daemon.owner.quotas import check_jobs, to_unload
 from mesh.daemon.owner.requests.counters import RequestTotals
-from mesh.daemon.owner.requests.streams import RequestStreams
 from mesh.daemon.owner.rings.reconciler import MIRRORS_END_S
 from mesh.daemon.owner.shutdown import hand_over_or_end
 from mesh.daemon.owner.workload import Workload
@@ -93,10 +92,8 @@ class Takeover(NamedTuple):
     quiet_s: float
     #: Whether this site reaches nobody, and so may itself be the one that is cut off. See `Ownership.provisional`.
     is_provisional: bool = False
-    #: The id of the ring that ran each request, by the request's id.
-    rings: Mapping[str, str] = MappingProxyType({})
-    #: The prefixes that its rings have cached, the oldest first.
-    prefixes: Sequence[peer_pb2.CachedPrefix] = ()
+    #: How many requests its rings had.
+    in_flight: Sequence[peer_pb2.InFlight] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,6 +175,8 @@ class Registry:
         self.sources: ModelSources | None = None
         #: Opens the further models of a job that was submitted at another site.
         self.foreign_inspector = inspector
+        #: Called with the id of each job that `give_up` drops.
+        self.on_give_up: Callable[[str], None] = lambda job: None
         self._workloads = workloads
         self._token_hex = token_hex
         self._site = site
@@ -196,8 +195,8 @@ class Registry:
         #: The control loop of each job, by the job's id, the oldest first.
         self._coordinators: dict[str, Workload] = {}
         self._closing = False
-        #: The event streams of all requests to these jobs. A stream outlives its client's connection.
-        self.requests = RequestStreams(lambda user, job: self.usable(user, job).requests, nursery.start_soon)
+        #: Counts the requests and the tokens of users with a quota, at all servers of these jobs.
+        self.meter = Meter()
         #: Copies of the jobs that were handed over because this peer is leaving. They stay published until the
         #: successor publishes them.
         self.handed_over: list[OwnedJob] = []
@@ -330,7 +329,7 @@ class Registry:
         self._check_new(user, job, name)
         coordinator = self._new_coordinator(job, self._inspector, admit=partial(self._admit, user, job, index))
         coordinator.rings.lead.waking.submitter = user
-        coordinator.rings.lead.waking.check_tokens = self.requests.check_tokens
+        coordinator.rings.lead.waking.check_tokens = self.check_tokens
         return self._start(user, coordinator)
 
     def begin(
@@ -483,6 +482,17 @@ class Registry:
             raise RequestError(f"job {job} answers no requests: it runs a {coordinator.job.workload}")
         return coordinator
 
+    def check_quota(self, user: User) -> None:
+        """Raise QuotaExceeded if the user's quota of requests or of tokens would refuse any further request now."""
+        with self.meter.request(user, trio.current_time):
+            self.check_tokens(user)
+
+    def check_tokens(self, user: User) -> None:
+        """Raise QuotaExceeded if the user's quota of tokens would refuse even the shortest request now."""
+        if user.quota.tokens_per_minute:
+            self.meter.spend(user, 1, trio.current_time())
+            self.meter.spend(user, -1, trio.current_time())
+
     def cancel(self, user: User, job: str) -> Workload:
         """End a job of the user for everybody. Raises JobNotFound and NotAllowed."""
         coordinator = self.get(job)
@@ -496,7 +506,7 @@ class Registry:
         if not (isinstance(coordinator, Coordinator) and coordinator.job.is_protected):
             return self.cancel(user, job)
         coordinator.job.rights.check_end(job, user, "unload")
-        if is_idle(coordinator):
+        if await is_surely_idle(coordinator):
             coordinator.unload()
             await coordinator.rings.wait_unloaded()
         else:
@@ -601,9 +611,10 @@ class Registry:
         coordinator = self.get(job_of_ring(request.job))
         if request.job != coordinator.job.id and isinstance(coordinator, Coordinator):
             return await coordinator.rings.evict_scaled(request.job)
+        is_busy = not await coordinator.requests.confirm_idle()
         verdict = verdict_on(
             Claim(request.job, self._site, coordinator.job.priority),
-            is_busy=coordinator.requests.is_busy,
+            is_busy=is_busy,
             priority=request.priority,
             owner=request.owner,
             spares_answers=request.only_idle,
@@ -624,7 +635,6 @@ class Registry:
     async def close(self, grace_s: float) -> None:
         """Stop accepting jobs, and hand the existing ones to their successors or end them. See `shutdown`."""
         self._closing = True
-        self.requests.end_abandoned()
         await hand_over_or_end(
             self,
             grace_s,
@@ -652,7 +662,7 @@ class Registry:
         job = coordinator.job
         self.handed_over.append(replace(job, state=JobState.RECOVERING, rings=tuple(map(copy, job.rings))))
         coordinator.hand_over()
-        self.give_up(job.id, job.successors.sites[0])
+        self.give_up(job.id)
 
     # ---------------------------------------------------------------- comparing and constructing jobs
 
@@ -713,17 +723,11 @@ class Registry:
         served: RequestTotals | None = None,
     ) -> Coordinator:
         """Construct a job's coordinator without starting it. A preview uses only its planner."""
-
-        def changed() -> None:
-            if interrupted := coordinator.requests.with_breaks:
-                self.requests.end_unclaimed(job.id, interrupted)
-            self._on_change()
-
-        coordinator = Coordinator(
+        return Coordinator(
             job=job,
             view=self._view,
             inspector=inspector,
-            on_change=changed,
+            on_change=self._on_change,
             spawn=self._nursery.start_soon,
             helpers=self._helpers,
             other_jobs=self,
@@ -732,8 +736,8 @@ class Registry:
             drafters=self._drafters,
             hub=self._hub,
             sources=self.sources,
+            meter=self.meter,
         )
-        return coordinator
 
     # ---------------------------------------------------------------- for the coordinators (`OtherJobs`)
 
@@ -756,7 +760,7 @@ class Registry:
         """Return the plan of the latest equal job that was unloaded and has left prefixes on disk, or None."""
         wanted = (JobState.CANCELLED, info.spec.name, job.strategy, job.constraints)
         for coordinator in reversed(self._coordinators.values()):
-            if isinstance(coordinator, Coordinator) and coordinator.cache_keys.are_used:
+            if isinstance(coordinator, Coordinator) and coordinator.requests.uses_disk:
                 former = coordinator.job
                 if (
                     former.plan
@@ -793,7 +797,7 @@ class Registry:
         job = record.job(is_deployed=isinstance(how, Takeover))
         job.rights.is_inherited = is_foreign and self._has_identity
         if job.id in self and isinstance(how, Takeover):
-            self.give_up(job.id, self._site)
+            self.give_up(job.id)
         elif job.id in self:
             self._forget(job.id)
         if isinstance(job, WorkloadJob):
@@ -801,7 +805,7 @@ class Registry:
         else:
             serving = self._new_coordinator(job, inspector)
             if isinstance(how, Takeover):
-                serving.requests.take_over(how.rings, how.prefixes)
+                serving.rings.expect(how.in_flight)
             else:
                 serving.revival = how
             coordinator = serving
@@ -831,13 +835,13 @@ class Registry:
             job.is_outdated = is_outdated
             self._on_change()
 
-    def give_up(self, job: str, owner: str) -> None:
-        """Drop a job that another site, `owner`, has taken over, and redirect its request streams to that site."""
+    def give_up(self, job: str) -> None:
+        """Drop a job that another site has taken over."""
         coordinator = self._coordinators[job]
         coordinator.job.ownership.yielded = not coordinator.job.ended
-        self.requests.move(job, owner)
         coordinator.cancel()
         self._forget(job)
+        self.on_give_up(job)
         self._on_change()
 
     def _forget_oldest_ended(self) -> None:

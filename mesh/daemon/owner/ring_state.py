@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import count
 
 import trio
 
@@ -259,11 +258,6 @@ class RingState(Lifecycle):
         steps = (step for each in self._background for step in each.sites)
         return [each for each in steps if each.step == "receiving" and each.done_bytes < each.total_bytes]
 
-    def set_breaks(self, breaks: dict[str, tuple[int, int]]) -> None:
-        """Record for each live request how often in a row the ring failed under it, and its token count then."""
-        self.breaks = breaks
-        self.notify()
-
     def set_standbys(self, standbys: StandbyState) -> None:
         """Replace the state of the ring's standbys and automatic mirrors."""
         self.standbys = standbys
@@ -313,8 +307,6 @@ class RingSet(Lifecycle):
     redundancy: Redundancy | None = None
     #: The memory that its fallback plans count on, until a ring begins an epoch.
     fallback_memory: tuple[FallbackMemory, ...] = ()
-    #: Names the requests that have no id.
-    request_numbers: Iterator[int] = field(default_factory=lambda: count(1), repr=False)
     #: The plans of the rings from which `plan` was last made.
     _listed: tuple[Plan, ...] = field(default=(), repr=False)
 
@@ -429,7 +421,6 @@ class RingSet(Lifecycle):
             self.state = lead.state if is_allowed else JobState.RECOVERING
             self.waiting, self.wakes, self.progress = lead.waiting, lead.wakes, lead.progress
             self.has_served |= any(ring.has_served for ring in self.rings)
-            self.breaks = {name: breaks for ring in self.rings for name, breaks in ring.breaks.items()}
             self.overdue = None if self.is_asleep else self.overdue
             self._list_rings()
         self.notify()

@@ -16,26 +16,19 @@ from typing import Any, Final
 from mesh.common.codec import Malformed, encode
 from mesh.daemon.jobs.peers import ClusterView, load_shard, unheard
 from mesh.daemon.owner.deployment.deploy import pack
-from mesh.daemon.owner.requests.manager import RequestManager
+from mesh.daemon.owner.requests.ring_traffic import RingTraffic
 from mesh.daemon.owner.ring_state import RingState, wire_epoch
 from mesh.errors import MeshError, PeerBusy, RequestError, WorkerError
 from mesh.protocol.assignment import Assignment, assignments
-from mesh.protocol.pooling import pooling_request
-from mesh.protocol.samples import DECODED_ROWS, RECOMPUTE, SAMPLE_MARK, SAMPLE_ROWS, StageSample, verdict_in
-from mesh.sampling import SamplingParams
+from mesh.protocol.samples import DECODED_ROWS, RECOMPUTE, SAMPLE_ROWS, StageSample, verdict_in
 from mesh.weights.locate import shown
-from mesh.wire.v1 import mesh_pb2, peer_pb2
+from mesh.wire.v1 import peer_pb2
 from topology import Constraints, Plan
 from topology.model import GGML
 from topology.placement import StageTrust, placement
 
 logger = logging.getLogger(__name__)
 
-#: A fresh number in front keeps a stage from answering with rows that it has stored.
-_TEXT: Final = (
-    "In the year {} a long road led from the harbour to the old town, past gardens, walls and a mill that had not "
-    "turned for years. Two travellers walked along it in the evening. Their numbers were {}."
-)
 #: The memory that the other site gives to the layers, unless one layer needs more.
 _MEMORY_BYTES: Final = 1 << 30
 #: How many sites are asked about one stage at most.
@@ -43,7 +36,7 @@ _MAX_VERIFIERS: Final = 3
 
 
 async def verify(
-    ring: RingState, serving: RequestManager, view: ClusterView, user: str, constraints: Constraints
+    ring: RingState, serving: RingTraffic, view: ClusterView, user: str, constraints: Constraints
 ) -> list[dict[str, Any]]:
     """Verify each stage of one ring, and return a document for each: see `mesh.client.blocking.Job.verify`.
 
@@ -53,7 +46,7 @@ async def verify(
     """
     if ring.is_asleep:
         raise RequestError(f"job {ring.id} is asleep: wake it with `mesh run {ring.id}`, and then verify it")
-    if (plan := ring.plan) is None or not serving.ready:
+    if (plan := ring.plan) is None or not ring.is_ready:
         raise RequestError(f"job {ring.id} is {ring.state}: verify it when it is ready")
     samples = await _samples(ring, plan, serving, view, user)
     return [
@@ -62,16 +55,12 @@ async def verify(
 
 
 async def _samples(
-    ring: RingState, plan: Plan, serving: RequestManager, view: ClusterView, user: str
+    ring: RingState, plan: Plan, serving: RingTraffic, view: ClusterView, user: str
 ) -> list[StageSample]:
     """Run a request through the ring, and collect each stage's rows."""
-    epoch, wired, nonce = ring.epoch, wire_epoch(ring), secrets.token_hex(8)
-    message = await _message(plan, serving)
-    message.user = nonce  # so that it shares no cached prefix
-    message.request = SAMPLE_MARK.removeprefix(".") + nonce
-    [request] = await serving.prepare(message, user)
-    await serving.serve(request, lambda event: None, lambda: ring.epoch != epoch)
-    decoded = 0 if message.HasField("inputs") else DECODED_ROWS
+    epoch, wired = ring.epoch, wire_epoch(ring)
+    request = await serving.sample(user)
+    decoded = DECODED_ROWS if request.is_generation else 0
     tokens, rows = [*request.prompt, *request.tokens[:decoded]], [b""]
     if ring.epoch != epoch:
         raise PeerBusy(f"job {ring.id} has changed its ring meanwhile: try again")
@@ -83,26 +72,6 @@ async def _samples(
         )
         rows.append(await view.peer(stage.rank0.site).sample(asked))
     return [StageSample(tokens, len(request.prompt), *rows[index : index + 2]) for index in range(len(plan.stages))]
-
-
-async def _message(plan: Plan, serving: RequestManager) -> mesh_pb2.GenerateRequest:
-    """A request of at most `SAMPLE_ROWS` positions: a generation, or for an encoder one input."""
-    year = 1000 + secrets.randbelow(9000)
-    found = await serving.tokenize(mesh_pb2.GenerateRequest(text=_TEXT.format(year, secrets.randbits(128))))
-    prompt = found.token_ids[: SAMPLE_ROWS - DECODED_ROWS]
-    if found.is_encoder and found.embeds:
-        return pooling_request("", [prompt], {})
-    if found.is_encoder:  # a reranker takes only texts
-        return pooling_request("", [f"In the year {year}"], {}, query="When?")
-    no_adapter = {0: 0.0} if plan.model.adapters else {}
-    options = {"temperature": 0, "prompt_logprobs": 0, "lora": no_adapter}  # logits for every row
-    return mesh_pb2.GenerateRequest(
-        tokens=mesh_pb2.GenerateRequest.Tokens(ids=prompt),
-        max_tokens=DECODED_ROWS + 1,
-        sampling=SamplingParams.parse(options).pack(),
-        ignore_eos=True,
-        undrafted=True,
-    )
 
 
 async def _report(

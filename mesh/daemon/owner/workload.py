@@ -17,7 +17,8 @@ from mesh.protocol.job_states import JobState
 
 if TYPE_CHECKING:
     from mesh.daemon.jobs.model import ModelInfo
-    from mesh.daemon.owner.requests.router import NoRequests, RequestRouter
+    from mesh.daemon.owner.requests.no_requests import NoRequests
+from mesh.daemon.owner.requests.job_traffic import JobTraffic
 
 logger = logging.getLogger(__name__)
 
@@ -44,7 +45,7 @@ class Workload(ABC):
     """The base class of an owner's control loop for one job. Start `run` in a nursery of the daemon."""
 
     #: The requests that the job answers.
-    requests: RequestRouter | NoRequests
+    requests: JobTraffic | NoRequests
 
     def __init__(self, job: OwnedJob, on_change: Callable[[], None]) -> None:
         self.job = job

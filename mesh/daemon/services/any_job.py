@@ -4,19 +4,18 @@
 
 - This peer owns the job. The call goes to `mesh.daemon.owner.registry`.
 - Gossip names another owner. The call is forwarded there with the caller's credential, so that the owner checks the
-  user's rights itself. Only if a ring of the job lies at this site may a request skip the owner (`DirectRings`).
+  user's rights itself.
 - The owner is lost. The call waits until a successor has taken the job over (`search`), and is repeated there.
 
-For example, a client streams an answer through fra from a job that ams owns, and ams fails after 20 tokens. When lon
-has taken the job over, fra sends it the request together with those 20 tokens. The client sees only a pause.
+Requests for a model do not go to the owner, but to the sites that serve them: see `entry`.
 """
 
 from __future__ import annotations
 
 import json
+import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, aclosing, suppress
-from dataclasses import replace
+from contextlib import AbstractContextManager, aclosing, closing
 from typing import Any
 
 import grpc
@@ -28,16 +27,17 @@ from mesh.daemon.jobs.protected import ProtectedJob, ProtectedJobs
 from mesh.daemon.jobs.published import Elsewhere, PublishedJob
 from mesh.daemon.jobs.rights import MAX_PUBLISHED, Rights, User
 from mesh.daemon.network.view import MeshView
-from mesh.daemon.owner.direct.rings import DirectRings
 from mesh.daemon.owner.figures import described
 from mesh.daemon.owner.job import MAX_NAMES, OwnedJob
 from mesh.daemon.owner.registry import Registry
-from mesh.daemon.owner.requests.streams import Events, JobMoved
 from mesh.daemon.owner.succession.claims import claim_of
 from mesh.daemon.owner.verification import verify
-from mesh.daemon.services.search import LOST, KnownOwner, NotForwarded, OwnerSearch
+from mesh.daemon.services.addresses import JobAddresses
+from mesh.daemon.services.entry import RequestEntry
+from mesh.daemon.services.search import LOST, JobMoved, KnownOwner, NotForwarded, OwnerSearch
+from mesh.daemon.serving.servers import JobServers
 from mesh.daemon.trust.guard import Caller, user_of
-from mesh.errors import JobFailed, JobNotFound, MeshError, PeerBusy, PeerUnreachable
+from mesh.errors import JobFailed, JobNotFound, PeerBusy, PeerUnreachable
 from mesh.models.gguf_names import without_gguf
 from mesh.names.entries import JobLocation
 from mesh.names.fingerprint import Fingerprint
@@ -49,16 +49,13 @@ from mesh.rpc.client_bridge import ReplyStream, unary
 from mesh.rpc.credentials import Credentials
 from mesh.rpc.errors import ConnectionLost
 from mesh.rpc.patience import STEADY, Pings
-from mesh.wire.v1 import mesh_pb2
+from mesh.rpc.pool import ConnectionPool
+from mesh.wire.v1 import mesh_pb2, peer_pb2
 from topology.model import MAX_ADAPTERS
 from topology.placement import placement
 
 #: The pause after a refresh of the jobs' owners: in a large mesh gossip always has an update for some job.
 REFRESH_S = 0.05
-#: The timeout for notifying a job's owner that a client has gone. Without that, the request waits for it in vain.
-ABANDON_S = 2.0
-
-
 #: How long after a site's start a job may take to notice it and to get a plan.
 RETURN_S = 20.0
 
@@ -76,9 +73,10 @@ class AnyJob:
         elsewhere: Elsewhere,
         forwarding_credentials: Callable[[str, Caller, str], Credentials],
         *,
+        servers: JobServers,
         has_identity: bool = True,
         cache_salt: Callable[[str], bytes] = lambda user: b"",
-        direct: DirectRings | None = None,
+        token_hex: Callable[[int], str] = secrets.token_hex,
         restart_wait_s: float = 0.0,
         failed: Elsewhere = dict,
         protected: ProtectedJobs | None = None,
@@ -91,20 +89,32 @@ class AnyJob:
             elsewhere: Returns the owner and the gossip entry of each job of another peer, by the job's id.
             forwarding_credentials: Takes `(site, caller, credential)`, and returns the credentials with which to
                 forward that caller's call to that site.
+            servers: Serve the requests of the rings that begin at this site.
             has_identity: Whether the site has an identity. If not, its local account is an administrator at every peer.
             cache_salt: Returns a user's salt for the prefix cache. See `SitePrefixes.salt`.
-            direct: Answers requests for other peers' jobs from their rings at this site.
+            token_hex: Draws the ids of requests.
             restart_wait_s: How long a job that was restored from disk waits for its former sites.
             failed: As `elsewhere`, for the jobs that have failed last.
             protected: Knows the protected jobs whose owners are down.
         """
-        #: How many requests that entered here are being answered.
-        self.requests = 0
+        #: Called with the user, the prompt's tokens and the answer's when a request that entered the mesh here ends.
+        self.on_usage: Callable[[str, int, int], None] = lambda user, prompt_tokens, tokens: None
+        self._addresses = JobAddresses(view.site, registry, elsewhere)
+        #: Takes users' requests to their rings.
+        self.entry = RequestEntry(
+            registry,
+            servers,
+            self._addresses,
+            view,
+            self,
+            has_identity=has_identity,
+            cache_salt=cache_salt,
+            token_hex=token_hex,
+        )
+        self.generate, self.tokenize = self.entry.generate, self.entry.tokenize
         #: See `ModelNames.is_shared_model`.
         self.is_shared_model: Callable[[str, str], bool] = lambda model, fingerprint: False
         self._has_identity = has_identity
-        self._cache_salt = cache_salt
-        self._direct = direct
         self._restart_wait_s = restart_wait_s
         #: When a site last started or came back, this one included.
         self._last_arrival_at = trio.current_time()
@@ -118,6 +128,7 @@ class AnyJob:
         self._owners_changed = trio.Event()
         #: The ids of the jobs for which `verify` is running.
         self._verifying: set[str] = set()
+        self._pool = ConnectionPool(trio.current_time)
         #: The reply streams from other peers, each with its job and site.
         self._forwarded: dict[ReplyStream[Any], tuple[str, str]] = {}
 
@@ -136,13 +147,15 @@ class AnyJob:
                     if event.key in ("", "jobs"):  # a member joins or leaves, or publishes its jobs
                         has_news.set()
 
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(listen)
-            while True:
-                await has_news.wait()
-                has_news = trio.Event()
-                self.refresh_owners()
-                await trio.sleep(REFRESH_S)
+        with closing(self._pool):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(listen)
+                nursery.start_soon(self._addresses.run)
+                while True:
+                    await has_news.wait()
+                    has_news = trio.Event()
+                    self.refresh_owners()
+                    await trio.sleep(REFRESH_S)
 
     def refresh_owners(self) -> None:
         """Wake the calls that wait for a job's owner, and close the forwarded streams of jobs that have moved.
@@ -153,12 +166,18 @@ class AnyJob:
         self._owners_changed = trio.Event()
         if self._protected is not None:
             self._protected.refresh()
+        self._addresses.refresh()
         published = self._elsewhere() if self._forwarded else {}
         for replies, (job, site) in list(self._forwarded.items()):
             has_moved = job in self._registry or (job in published and published[job][0] != site)
             if has_moved:
                 del self._forwarded[replies]
                 replies.close()
+
+    def reroute(self, request: peer_pb2.RerouteRequest) -> None:
+        """Take a job's addresses from its owner, and move the requests that have lost their server."""
+        self._addresses.take(request)
+        self.refresh_owners()
 
     def known(self, caller: Caller) -> Iterator[JobLocation]:
         """Yield every known job that serves a model. This peer's own jobs come first, and include ended ones.
@@ -371,13 +390,19 @@ class AnyJob:
             raise ConnectionLost(f"{site}, which owned job {job}, is lost, and no other site goes on with it yet")
         if self._has_identity and caller.through:  # the credential counts only from the site that the user called
             raise NotForwarded(f"job {job} is at {site} now")
-        remote = self._view.remote(site)
+        return await self.connect(site, caller, credential, pings)
+
+    async def connect(
+        self, site: str, caller: Caller, credential: str, pings: Pings, request_bytes: int = 0
+    ) -> Connection:
+        """Return a connection on which another site takes a call as the caller's. Raises ConnectionLost."""
         try:
-            await remote.check_place()
-        except PeerUnreachable as error:  # this may be the first call to an owner that gossip has not given up yet
+            await self._view.remote(site).check_place()
+        except PeerUnreachable as error:  # this may be the first call to a site that gossip has not given up yet
             raise ConnectionLost(str(error)) from error
         credentials = self._forwarding_credentials(site, caller, credential)
-        return Connection(self._view.address(site), credentials, pings, rtt_s=self._view.round_trip_s(site))
+        address, rtt_s = self._view.address(site), self._view.round_trip_s(site)
+        return self._pool.connect(address, credentials, pings, rtt_s=rtt_s, request_bytes=request_bytes)
 
     async def ask[T](
         self, job: str, caller: Caller, credential: str, call: Callable[[Connection | None], Awaitable[T]]
@@ -476,77 +501,6 @@ class AnyJob:
         training.job.rights.check_own(request.job, user, "publish")
         return mesh_pb2.Document(json=json.dumps(await training.publish(request.name, user)))
 
-    async def generate(
-        self, request: mesh_pb2.GenerateRequest, caller: Caller, credential: str, *, may_switch: bool = False
-    ) -> AsyncGenerator[mesh_pb2.GenerateEvent]:
-        """Yield the events of one request. A request with an id resumes at the successor if the job's owner is lost.
-
-        Closing the iterator means that the client has gone, and normally ends the request at the owner too. The request
-        is left running if this peer is leaving the mesh, or if another peer has forwarded it, since the client may then
-        come back by another way (`mesh.daemon.owner.requests.streams`). `may_switch` says that the client can move to
-        another peer by itself, so the owner waits a moment before it ends the request.
-        """
-        received = [*request.received]
-        search = OwnerSearch(request.job, owners=self)
-        was_forwarded = request.forwarded
-        request.forwarded = True
-        request.cache_salt = request.cache_salt or self._cache_salt(user_of(caller, self._view.site).name)
-        direct_events = None if was_forwarded else self._from_own_ring(request, caller)
-        self.requests += 1
-        try:
-            while True:
-                try:
-                    if direct_events is not None:
-                        events = direct_events
-                    elif owner := await self._connect_to_owner(request.job, caller, credential, search.pings):
-                        events = self._forward(owner, "Generate", request)
-                    else:
-                        events = self._registry.requests.generate(user_of(caller, self._view.site), request)
-                    # A ring at this site may stop without finishing the answer. The owner then continues it.
-                    is_complete = direct_events is None
-                    async with aclosing(events):
-                        async for event in events:
-                            received += event.token_ids
-                            is_complete |= bool(event.finish_reason)
-                            search.note_answer()
-                            yield event
-                    if is_complete:
-                        return
-                except LOST as error:
-                    if not request.request:
-                        raise
-                    await search.wait_to_retry(error)
-                request.received[:] = received
-                direct_events = None
-        except GeneratorExit, trio.Cancelled:
-            if request.request and not was_forwarded and direct_events is None and not self._registry.closing:
-                abandoned = mesh_pb2.RequestRef(job=request.job, request=request.request, at_once=not may_switch)
-                with trio.move_on_after(ABANDON_S, shield=True), suppress(MeshError):
-                    await self.abandon(abandoned, caller, credential)
-            raise
-        finally:
-            self.requests -= 1
-
-    def _from_own_ring(self, request: mesh_pb2.GenerateRequest, caller: Caller) -> Events | None:
-        """Return a request's events from this site's ring of another peer's job, or None if the owner must serve it."""
-        if self._direct is None or (owner := self.site_of(request.job)) is None:
-            return None
-        user = user_of(caller, self._view.site)
-        user = replace(user, administrator=user.administrator and not self._has_identity)  # as its owner would see it
-        return self._direct.generate(user, request, owner)
-
-    async def abandon(self, request: mesh_pb2.RequestRef, caller: Caller, credential: str) -> None:
-        """End a request whose client has gone for good, whichever peer serves it."""
-
-        async def call(owner: Connection | None) -> None:
-            if owner is None:
-                user = user_of(caller, self._view.site)
-                self._registry.requests.abandon(user, request.request, at_once=request.at_once)
-            else:
-                await unary(owner, owner.stub.Abandon, request, "abandon", ABANDON_S)
-
-        await self.ask(request.job, caller, credential, call)
-
     def known_owner(self, job: str) -> KnownOwner:
         """Return what gossip and the registry say about a job's owner now."""
         site, entry = self._elsewhere().get(job, ("", PublishedJob()))
@@ -559,18 +513,6 @@ class AnyJob:
     def next_change(self) -> trio.Event:
         """Return the event that the next `refresh_owners` sets."""
         return self._owners_changed
-
-    async def tokenize(self, request: mesh_pb2.GenerateRequest, caller: Caller, credential: str) -> mesh_pb2.Tokenized:
-        """Tokenise the request's prompt with the job's tokenizer."""
-
-        async def call(owner: Connection | None) -> mesh_pb2.Tokenized:
-            if owner is None:
-                user = user_of(caller, self._view.site)
-                return await self._registry.usable(user, request.job).requests.tokenize(request, user)
-            reply: mesh_pb2.Tokenized = await unary(owner, owner.stub.Tokenize, request, "tokenize", PLAN_S)
-            return reply
-
-        return await self.ask(request.job, caller, credential, call)
 
     async def _forward(self, owner: Connection, method: str, request: Any) -> AsyncGenerator[Any]:
         """Forward a call to the job's owner and yield its answers. The end of either call ends the other.

@@ -1,9 +1,9 @@
 """The gRPC service `Mesh`, where every call of a client enters the daemon.
 
 A client may call any peer. The peer that takes a submission becomes the job's *owner*, and `any_job` forwards later
-calls about the job to it. Methods with a capital letter are the RPCs. Where one has a twin in lower case, the HTTP port
-calls that twin. In both cases the caller has already been authenticated, and admitted to the method
-(`mesh.daemon.trust.guard`).
+calls about the job to it, but `entry` takes requests straight to a ring. Methods with a capital letter are the RPCs.
+Where one has a twin in lower case, the HTTP port calls that twin. In both cases the caller has already been
+authenticated, and admitted to the method (`mesh.daemon.trust.guard`).
 
 A submission takes this path to a ring that serves. The modules from step 2 on are in `mesh.daemon.owner`.
 
@@ -454,7 +454,7 @@ class MeshServicer:
         await _send_all(_as_documents(self._events(request.last, follow=request.follow)), context)
 
     async def Generate(self, request: mesh_pb2.GenerateRequest, context: CallContext) -> None:
-        """Serve one request. It ends when the call ends; `mesh.daemon.owner.requests.streams` has the exceptions."""
+        """Serve one request. It ends when the call ends; `mesh.daemon.serving.streams` has the exceptions."""
         caller, credential = self._authenticated(context)
         if caller.through if self._has_identity else request.forwarded:  # the peer that was asked accounts for it
             await self._generate(request, caller, credential, context, lambda event, now: None)
@@ -481,8 +481,8 @@ class MeshServicer:
                 await context.send(event)
 
     async def Abandon(self, request: mesh_pb2.RequestRef, context: CallContext) -> mesh_pb2.Document:
-        """End a request whose client has gone for good."""
-        await self._jobs.abandon(request, *self._authenticated(context))
+        """End a request at this site's server, because its client has gone for good."""
+        await self._jobs.entry.abandon(request, self._caller(context.invocation_metadata()))
         return mesh_pb2.Document(json="{}")
 
     async def Tokenize(self, request: mesh_pb2.GenerateRequest, context: CallContext) -> mesh_pb2.Tokenized:

@@ -1,7 +1,7 @@
 """Starts models on demand for a request, and keeps them while they are used, like Ollama's `keep_alive`.
 
 Models that need others' memory take turns. No request waits for a turn that cannot help it: its role, its quota, its
-prompt and the model's size are checked first. Once the model has a job, `mesh.daemon.owner.requests.router` does that.
+prompt and the model's size are checked first. Once the model has a job, `mesh.daemon.serving.router` does that.
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ class OnDemand:
         check("/mesh.wire.v1.Mesh/Submit", caller)
         user = user_of(caller, self._site)
         if requests:
-            self._registry.requests.check_quota(user)
+            self._registry.check_quota(user)
         model = (await self._directory.held(user)).get(name, name)
         if (former := self._started.get(name)) is not None:
             is_outdated = await self._directory.is_outdated(name, user, former.fingerprint)

@@ -8,7 +8,6 @@ from mesh.daemon.host.service import PeerService
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.jobs.progress import LoadStep
 from mesh.daemon.network.measuring import LinkMeasurer
-from mesh.daemon.owner.direct.rings import DirectRings
 from mesh.daemon.owner.succession.replication import JobReplicator
 from mesh.daemon.power.service import Power
 from mesh.daemon.services.modelfiles import Modelfiles
@@ -37,7 +36,6 @@ class PeerServicer:
         weights: SiteWeights | None = None,
         owner: JobReplicator | None = None,
         dial_back: Callable[[str, str], Awaitable[str]] | None = None,
-        direct: DirectRings | None = None,
         state_ticket: Ticketing | None = None,
         modelfiles: Modelfiles | None = None,
     ) -> None:
@@ -47,7 +45,6 @@ class PeerServicer:
         """
         self._dial_back = dial_back
         self._owner = owner
-        self._direct = direct
         self._state_ticket = state_ticket
         self._weights = weights
         self._modelfiles = modelfiles
@@ -171,11 +168,6 @@ class PeerServicer:
         await self._service.connect(request)
         return peer_pb2.Done()
 
-    async def Start(self, request: peer_pb2.StartRequest, context: CallContext) -> peer_pb2.Done:
-        """Begin or resume a generation request on a job's workers at this site."""
-        await self._service.start_request(request)
-        return peer_pb2.Done()
-
     async def Stop(self, request: peer_pb2.StopRequest, context: CallContext) -> peer_pb2.Done:
         """End a generation request early on a job's workers at this site."""
         await self._service.stop_request(request)
@@ -225,11 +217,25 @@ class PeerServicer:
         await self._service.displace(request)
         return peer_pb2.Done()
 
-    async def Delegate(self, request: peer_pb2.DelegateRequest, context: CallContext) -> peer_pb2.Done:
-        """Answer this site's own callers from its ring of the caller's job."""
-        if self._direct is None:
-            raise RequestError("this peer answers no requests directly")
-        self._direct.delegate(request)
+    async def Configure(self, request: peer_pb2.ConfigureRequest, context: CallContext) -> identity_pb2.Packet:
+        """Serve the requests of the caller's job, or change how."""
+        return identity_pb2.Packet(data=await self._service.configure(request))
+
+    async def Reports(self, request: peer_pb2.ReportsRequest, context: CallContext) -> None:
+        """Stream the figures of those requests to the job's owner."""
+        async with self._service.reports(request) as reports:
+            async for report in reports:
+                await context.send(identity_pb2.Packet(data=report))
+
+    async def Results(self, request: peer_pb2.ResultsRequest, context: CallContext) -> None:
+        """Stream a ring's tokens to the site that serves its requests."""
+        async with self._service.results(request, self._guard.caller(context.invocation_metadata()).name) as events:
+            async for event in events:
+                await context.send(event)
+
+    async def Reroute(self, request: peer_pb2.RerouteRequest, context: CallContext) -> peer_pb2.Done:
+        """Learn from a job's owner which sites serve the job's requests now."""
+        await self._service.reroute(request)
         return peer_pb2.Done()
 
     async def Ping(self, request: peer_pb2.PingRequest, context: CallContext) -> peer_pb2.Done:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from mesh.daemon.jobs.helpers import Helpers
 from mesh.daemon.jobs.memory import LOWEST
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.published import Elsewhere
+from mesh.daemon.jobs.quotas import check_jobs, check_memory
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.network.view import MeshView
-from mesh.daemon.owner.helpers import Helpers
-from mesh.daemon.owner.quotas import check_jobs, check_memory
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.services.mesh_service import MeshServicer
 from mesh.errors import PlanError

@@ -12,8 +12,7 @@ from typing import NamedTuple, Protocol
 import trio
 
 from mesh.common.backoff import Backoff
-from mesh.daemon.owner.requests.streams import JobMoved
-from mesh.errors import JobNotFound, MeshError
+from mesh.errors import JobNotFound, MeshError, PeerUnreachable
 from mesh.rpc.errors import ConnectionLost
 from mesh.rpc.patience import Patience, Pings
 
@@ -28,6 +27,11 @@ RESTARTED_S = 5.0
 #: ends the wait at once.
 RETRY_S = 0.1
 MAX_RETRY_S = 1.0
+
+
+class JobMoved(PeerUnreachable):
+    """Ends a call's stream because another site now owns the job. The stream continues at that site."""
+
 
 #: The errors that a call raises if a job's owner is lost, or has just changed.
 LOST = (ConnectionLost, JobMoved, JobNotFound)

@@ -23,10 +23,11 @@ from topology.snapshot import MAX_SITE_DEVICES
 SIZES: Mapping[str, int] = MappingProxyType(
     {
         "watchers": 128,
-        "generations": 2048,
+        "generations": 8192,
         "plans": 32,  # each waits for a helper, or for workers to end
         "users": 64,
         "owners": 512,  # one subscriber for each job that has workers here
+        "servers": 1024,
         # An owner loads all shards of a job at once, and their channels only open if all are connected at once.
         "shards": 8 * MAX_SITE_DEVICES,
         "peers": 128,
@@ -49,6 +50,7 @@ _METHODS: Mapping[str, tuple[str, ...]] = {
     "plans": ("Mesh/Plan", "Mesh/Submit", "Mesh/Train", "Mesh/Publish", "Mesh/Cancel", "Mesh/Models", "Mesh/Remove"),
     "shards": ("Peer/Prepare", "Peer/Connect"),
     "owners": ("Peer/HubFiles", "Peer/Publish", "Peer/Events", "Peer/Follow", "Peer/Wake"),
+    "servers": ("Peer/Configure", "Peer/Reports", "Peer/Results"),
     "control": ("Peer/Ping", "Peer/Owns", "Peer/Gossip", "Peer/Keys", "Identity/Renew"),
     "strangers": ("Identity/Enrol", "Identity/Reissue"),
 }

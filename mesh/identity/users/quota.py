@@ -1,6 +1,6 @@
 """A user's quota: limits that are part of the signed token.
 
-Each peer counts usage separately, and only for the jobs that it owns: see `mesh.daemon.owner.quotas`.
+Each peer counts usage separately, and only for the jobs that it owns: see `mesh.daemon.jobs.quotas`.
 """
 
 from __future__ import annotations

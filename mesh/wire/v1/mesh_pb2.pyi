@@ -834,6 +834,7 @@ class GenerateRequest(_message.Message):
     CACHE_SALT_FIELD_NUMBER: _builtins.int
     CONTEXT_FIELD_NUMBER: _builtins.int
     TEXT_OPTIONS_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     text: _builtins.str
     max_tokens: _builtins.int
@@ -874,6 +875,10 @@ class GenerateRequest(_message.Message):
     def text_options(self) -> Global___TextOptions:
         """of requests over HTTP"""
 
+    @_builtins.property
+    def attempt(self) -> Global___Attempt:
+        """with `forwarded`"""
+
     def __init__(
         self,
         *,
@@ -896,16 +901,105 @@ class GenerateRequest(_message.Message):
         cache_salt: _builtins.bytes = ...,
         context: _builtins.int = ...,
         text_options: Global___TextOptions | None = ...,
+        attempt: Global___Attempt | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["chat", b"chat", "inputs", b"inputs", "prompt", b"prompt", "text", b"text", "text_options", b"text_options", "tokens", b"tokens"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "chat", b"chat", "inputs", b"inputs", "prompt", b"prompt", "text", b"text", "text_options", b"text_options", "tokens", b"tokens"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_salt", b"cache_salt", "chat", b"chat", "context", b"context", "forwarded", b"forwarded", "ignore_eos", b"ignore_eos", "inputs", b"inputs", "job", b"job", "max_tokens", b"max_tokens", "priority", b"priority", "prompt", b"prompt", "received", b"received", "request", b"request", "sampling", b"sampling", "stop", b"stop", "text", b"text", "text_options", b"text_options", "timings", b"timings", "tokens", b"tokens", "undrafted", b"undrafted", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "cache_salt", b"cache_salt", "chat", b"chat", "context", b"context", "forwarded", b"forwarded", "ignore_eos", b"ignore_eos", "inputs", b"inputs", "job", b"job", "max_tokens", b"max_tokens", "priority", b"priority", "prompt", b"prompt", "received", b"received", "request", b"request", "sampling", b"sampling", "stop", b"stop", "text", b"text", "text_options", b"text_options", "timings", b"timings", "tokens", b"tokens", "undrafted", b"undrafted", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_prompt: _TypeAlias = _typing.Literal["text", "chat", "tokens", "inputs"]  # noqa: Y015
     _WhichOneofArgType_prompt: _TypeAlias = _typing.Literal["prompt", b"prompt"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_prompt) -> _WhichOneofReturnType_prompt | None: ...
 
 Global___GenerateRequest: _TypeAlias = GenerateRequest  # noqa: Y015
+
+@_typing.final
+class Attempt(_message.Message):
+    """What an entry peer tells a server about a request's way so far: see mesh.daemon.services.entry."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENTRY_FIELD_NUMBER: _builtins.int
+    BY_ADMINISTRATOR_FIELD_NUMBER: _builtins.int
+    RING_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    REDIRECTS_FIELD_NUMBER: _builtins.int
+    AVOIDED_FIELD_NUMBER: _builtins.int
+    LOST_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
+    AGE_MS_FIELD_NUMBER: _builtins.int
+    FIRST_TOKEN_MS_FIELD_NUMBER: _builtins.int
+    SILENT_MS_FIELD_NUMBER: _builtins.int
+    entry: _builtins.str
+    """the entry peer's site"""
+    by_administrator: _builtins.bool
+    """the caller is one there, which counts if that site owns the job"""
+    ring: _builtins.str
+    """the ring that has last admitted the request"""
+    target: _builtins.str
+    """the ring to which another server has redirected it"""
+    redirects: _builtins.int
+    lost: _builtins.str
+    """the site that served it, if that was lost"""
+    history: _builtins.bytes
+    """see mesh.daemon.serving.history"""
+    age_ms: _builtins.int
+    """since it has entered"""
+    first_token_ms: _builtins.int
+    """from its entry to its first token"""
+    silent_ms: _builtins.int
+    """since its last token"""
+    @_builtins.property
+    def avoided(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the sites that the entry peer does not reach"""
+
+    def __init__(
+        self,
+        *,
+        entry: _builtins.str = ...,
+        by_administrator: _builtins.bool = ...,
+        ring: _builtins.str = ...,
+        target: _builtins.str = ...,
+        redirects: _builtins.int = ...,
+        avoided: _abc.Iterable[_builtins.str] | None = ...,
+        lost: _builtins.str = ...,
+        history: _builtins.bytes = ...,
+        age_ms: _builtins.int = ...,
+        first_token_ms: _builtins.int = ...,
+        silent_ms: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_silent_ms", b"_silent_ms", "silent_ms", b"silent_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_silent_ms", b"_silent_ms", "age_ms", b"age_ms", "avoided", b"avoided", "by_administrator", b"by_administrator", "entry", b"entry", "first_token_ms", b"first_token_ms", "history", b"history", "lost", b"lost", "redirects", b"redirects", "ring", b"ring", "silent_ms", b"silent_ms", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__silent_ms: _TypeAlias = _typing.Literal["silent_ms"]  # noqa: Y015
+    _WhichOneofArgType__silent_ms: _TypeAlias = _typing.Literal["_silent_ms", b"_silent_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__silent_ms) -> _WhichOneofReturnType__silent_ms | None: ...
+
+Global___Attempt: _TypeAlias = Attempt  # noqa: Y015
+
+@_typing.final
+class RingAddress(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RING_FIELD_NUMBER: _builtins.int
+    SITE_FIELD_NUMBER: _builtins.int
+    ring: _builtins.str
+    site: _builtins.str
+    """that serves its requests; empty if only the job's owner can tell"""
+    def __init__(
+        self,
+        *,
+        ring: _builtins.str = ...,
+        site: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ring", b"ring", "site", b"site"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RingAddress: _TypeAlias = RingAddress  # noqa: Y015
 
 @_typing.final
 class PoolingInput(_message.Message):
@@ -998,7 +1092,7 @@ Global___PooledOutput: _TypeAlias = PooledOutput  # noqa: Y015
 
 @_typing.final
 class TextOptions(_message.Message):
-    """How the owner of a job renders a prompt and writes the answer. With these options the text of a chat's answer keeps
+    """How a ring's server renders a prompt and writes the answer. With these options the text of a chat's answer keeps
     the special tokens that mark reasoning and tool calls.
     """
 
@@ -1196,6 +1290,10 @@ class GenerateEvent(_message.Message):
     STOP_STRING_FIELD_NUMBER: _builtins.int
     OWN_MARKS_JSON_FIELD_NUMBER: _builtins.int
     OUTPUT_FIELD_NUMBER: _builtins.int
+    RING_FIELD_NUMBER: _builtins.int
+    REDIRECT_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
     text: _builtins.str
     """new text since the last event; may be empty while a character is incomplete"""
     finish_reason: _builtins.str
@@ -1220,6 +1318,10 @@ class GenerateEvent(_message.Message):
     """on the last event: the one that ended the answer"""
     own_marks_json: _builtins.str
     """on the first event: a mesh.models.text.markup.OwnMarks, if the template has any"""
+    ring: _builtins.str
+    """with `prompt_tokens`: the id of the ring that has admitted the request"""
+    history: _builtins.bytes
+    """only to an entry peer, for `Attempt.history`"""
     @_builtins.property
     def token_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -1237,6 +1339,14 @@ class GenerateEvent(_message.Message):
     @_builtins.property
     def output(self) -> Global___PooledOutput:
         """the result for one of the request's `inputs`"""
+
+    @_builtins.property
+    def redirect(self) -> Global___RingAddress:
+        """only to an entry peer, on the last event: the request is to go on there"""
+
+    @_builtins.property
+    def batch(self) -> _containers.RepeatedCompositeFieldContainer[Global___GenerateEvent]:
+        """only to an entry peer, in place of all other fields: several events"""
 
     def __init__(
         self,
@@ -1258,10 +1368,14 @@ class GenerateEvent(_message.Message):
         stop_string: _builtins.str = ...,
         own_marks_json: _builtins.str = ...,
         output: Global___PooledOutput | None = ...,
+        ring: _builtins.str = ...,
+        redirect: Global___RingAddress | None = ...,
+        history: _builtins.bytes = ...,
+        batch: _abc.Iterable[Global___GenerateEvent] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["output", b"output"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["output", b"output", "redirect", b"redirect"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["finish_reason", b"finish_reason", "full_context", b"full_context", "logprobs", b"logprobs", "output", b"output", "own_marks_json", b"own_marks_json", "peers", b"peers", "prompt_logprobs", b"prompt_logprobs", "prompt_tokens", b"prompt_tokens", "reasoning", b"reasoning", "reasoning_end", b"reasoning_end", "stop_string", b"stop_string", "text", b"text", "timings_json", b"timings_json", "token_ids", b"token_ids", "turn_json", b"turn_json", "waiting_for", b"waiting_for", "working", b"working"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "finish_reason", b"finish_reason", "full_context", b"full_context", "history", b"history", "logprobs", b"logprobs", "output", b"output", "own_marks_json", b"own_marks_json", "peers", b"peers", "prompt_logprobs", b"prompt_logprobs", "prompt_tokens", b"prompt_tokens", "reasoning", b"reasoning", "reasoning_end", b"reasoning_end", "redirect", b"redirect", "ring", b"ring", "stop_string", b"stop_string", "text", b"text", "timings_json", b"timings_json", "token_ids", b"token_ids", "turn_json", b"turn_json", "waiting_for", b"waiting_for", "working", b"working"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1041,7 +1041,6 @@ class ConnectRequest(_message.Message):
     DEVICE_FIELD_NUMBER: _builtins.int
     NEIGHBOURS_FIELD_NUMBER: _builtins.int
     RESUMED_FIELD_NUMBER: _builtins.int
-    REQUESTS_FIELD_NUMBER: _builtins.int
     SHARD_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     device: _builtins.str
@@ -1055,10 +1054,6 @@ class ConnectRequest(_message.Message):
     def resumed(self) -> _containers.RepeatedCompositeFieldContainer[Global___Resumed]:
         """of earlier epochs only this is kept"""
 
-    @_builtins.property
-    def requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___StartRequest]:
-        """begin as soon as the channels are open: at rank 0 of the first stage"""
-
     def __init__(
         self,
         *,
@@ -1067,12 +1062,11 @@ class ConnectRequest(_message.Message):
         device: _builtins.str = ...,
         neighbours: _abc.Iterable[Global___Neighbour] | None = ...,
         resumed: _abc.Iterable[Global___Resumed] | None = ...,
-        requests: _abc.Iterable[Global___StartRequest] | None = ...,
         shard: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["device", b"device", "epoch", b"epoch", "job", b"job", "neighbours", b"neighbours", "requests", b"requests", "resumed", b"resumed", "shard", b"shard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["device", b"device", "epoch", b"epoch", "job", b"job", "neighbours", b"neighbours", "resumed", b"resumed", "shard", b"shard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1080,6 +1074,8 @@ Global___ConnectRequest: _TypeAlias = ConnectRequest  # noqa: Y015
 
 @_typing.final
 class StartRequest(_message.Message):
+    """From a server to the first worker, within one site."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     JOB_FIELD_NUMBER: _builtins.int
@@ -1112,7 +1108,7 @@ class StartRequest(_message.Message):
     undrafted: _builtins.bool
     """no tokens are drafted for it"""
     cache_key: _builtins.bytes
-    """see mesh.daemon.owner.requests.cache_keys"""
+    """see mesh.daemon.serving.cache_keys"""
     @_builtins.property
     def epoch(self) -> Global___Epoch: ...
     @_builtins.property
@@ -1311,142 +1307,150 @@ class DisplaceRequest(_message.Message):
 Global___DisplaceRequest: _TypeAlias = DisplaceRequest  # noqa: Y015
 
 @_typing.final
-class DelegateRequest(_message.Message):
-    """See mesh.daemon.owner.direct."""
-
+class ConfigureRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     JOB_FIELD_NUMBER: _builtins.int
-    EPOCH_FIELD_NUMBER: _builtins.int
-    RECORD_FIELD_NUMBER: _builtins.int
-    PREFIXES_FIELD_NUMBER: _builtins.int
+    TITLE_FIELD_NUMBER: _builtins.int
+    CONFIG_FIELD_NUMBER: _builtins.int
     job: _builtins.str
-    """the ring"""
-    record: _builtins.bytes
-    """as JobRecord.job, with the rights of the ring's job; empty: as before"""
+    config: _builtins.bytes
+    """msgpack of mesh.daemon.serving.messages.Configure"""
     @_builtins.property
-    def epoch(self) -> Global___Epoch: ...
-    @_builtins.property
-    def prefixes(self) -> _containers.RepeatedCompositeFieldContainer[Global___CachedPrefix]:
-        """new ones"""
+    def title(self) -> Global___Epoch:
+        """the caller's term and appointments, without a counter: each ring has its own"""
 
     def __init__(
         self,
         *,
         job: _builtins.str = ...,
-        epoch: Global___Epoch | None = ...,
-        record: _builtins.bytes = ...,
-        prefixes: _abc.Iterable[Global___CachedPrefix] | None = ...,
+        title: Global___Epoch | None = ...,
+        config: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["title", b"title"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "job", b"job", "prefixes", b"prefixes", "record", b"record"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "job", b"job", "title", b"title"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___DelegateRequest: _TypeAlias = DelegateRequest  # noqa: Y015
+Global___ConfigureRequest: _TypeAlias = ConfigureRequest  # noqa: Y015
 
 @_typing.final
-class CachedPrefix(_message.Message):
+class ReportsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    USER_FIELD_NUMBER: _builtins.int
-    PREFIX_FIELD_NUMBER: _builtins.int
-    HERE_FIELD_NUMBER: _builtins.int
-    RING_FIELD_NUMBER: _builtins.int
-    user: _builtins.str
-    prefix: _builtins.bytes
-    """a hash of mesh.protocol.prefixes"""
-    here: _builtins.bool
-    """whether the delegated ring has it, or another one"""
-    ring: _builtins.str
-    """for a successor: the ring that has it"""
+    JOB_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    job: _builtins.str
+    owner: _builtins.str
+    """who calls"""
+    session: _builtins.str
     def __init__(
         self,
         *,
-        user: _builtins.str = ...,
-        prefix: _builtins.bytes = ...,
-        here: _builtins.bool = ...,
-        ring: _builtins.str = ...,
+        job: _builtins.str = ...,
+        owner: _builtins.str = ...,
+        session: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["here", b"here", "prefix", b"prefix", "ring", b"ring", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "owner", b"owner", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CachedPrefix: _TypeAlias = CachedPrefix  # noqa: Y015
+Global___ReportsRequest: _TypeAlias = ReportsRequest  # noqa: Y015
 
 @_typing.final
-class DirectEvent(_message.Message):
-    """The requests that a site has started on its ring by itself."""
-
+class ResultsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    RUNNING_FIELD_NUMBER: _builtins.int
-    QUEUED_FIELD_NUMBER: _builtins.int
-    TOKENS_FIELD_NUMBER: _builtins.int
-    PREFIXES_FIELD_NUMBER: _builtins.int
-    PROMPT_TOKENS_FIELD_NUMBER: _builtins.int
-    FINISHED_FIELD_NUMBER: _builtins.int
-    running: _builtins.int
-    queued: _builtins.int
-    """how many of them wait behind others for their first token"""
-    tokens: _builtins.int
-    """generated since the last event"""
-    prompt_tokens: _builtins.int
-    """of the requests that have finished since the last event"""
+    JOB_FIELD_NUMBER: _builtins.int
+    COUNTER_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    job: _builtins.str
+    """the ring"""
+    counter: _builtins.int
+    """of its epoch"""
+    holder: _builtins.str
+    """the owner in that epoch"""
+    def __init__(
+        self,
+        *,
+        job: _builtins.str = ...,
+        counter: _builtins.int = ...,
+        holder: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "holder", b"holder", "job", b"job"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResultsRequest: _TypeAlias = ResultsRequest  # noqa: Y015
+
+@_typing.final
+class RerouteRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    JOB_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    RINGS_FIELD_NUMBER: _builtins.int
+    job: _builtins.str
+    owner: _builtins.str
+    """who calls"""
+    version: _builtins.int
     @_builtins.property
-    def prefixes(self) -> _containers.RepeatedCompositeFieldContainer[Global___CachedPrefix]:
-        """new ones"""
-
-    @_builtins.property
-    def finished(self) -> _containers.RepeatedCompositeFieldContainer[Global___FinishedRequest]:
-        """those requests, for the job's next plan"""
-
+    def rings(self) -> _containers.RepeatedCompositeFieldContainer[Global___RingServer]: ...
     def __init__(
         self,
         *,
-        running: _builtins.int = ...,
-        queued: _builtins.int = ...,
-        tokens: _builtins.int = ...,
-        prefixes: _abc.Iterable[Global___CachedPrefix] | None = ...,
-        prompt_tokens: _builtins.int = ...,
-        finished: _abc.Iterable[Global___FinishedRequest] | None = ...,
+        job: _builtins.str = ...,
+        owner: _builtins.str = ...,
+        version: _builtins.int = ...,
+        rings: _abc.Iterable[Global___RingServer] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["finished", b"finished", "prefixes", b"prefixes", "prompt_tokens", b"prompt_tokens", "queued", b"queued", "running", b"running", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "owner", b"owner", "rings", b"rings", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___DirectEvent: _TypeAlias = DirectEvent  # noqa: Y015
+Global___RerouteRequest: _TypeAlias = RerouteRequest  # noqa: Y015
 
 @_typing.final
-class FinishedRequest(_message.Message):
+class RingServer(_message.Message):
+    """See mesh.daemon.jobs.published.RingAddress."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
-    PROMPT_TOKENS_FIELD_NUMBER: _builtins.int
-    CACHED_TOKENS_FIELD_NUMBER: _builtins.int
-    ANSWER_TOKENS_FIELD_NUMBER: _builtins.int
-    prompt_tokens: _builtins.int
-    cached_tokens: _builtins.int
-    """of the prompt's"""
-    answer_tokens: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    SERVER_FIELD_NUMBER: _builtins.int
+    IS_READY_FIELD_NUMBER: _builtins.int
+    IS_MIRRORED_FIELD_NUMBER: _builtins.int
+    LOST_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    server: _builtins.str
+    is_ready: _builtins.bool
+    is_mirrored: _builtins.bool
+    lost: _builtins.str
     def __init__(
         self,
         *,
-        prompt_tokens: _builtins.int = ...,
-        cached_tokens: _builtins.int = ...,
-        answer_tokens: _builtins.int = ...,
+        id: _builtins.str = ...,
+        server: _builtins.str = ...,
+        is_ready: _builtins.bool = ...,
+        is_mirrored: _builtins.bool = ...,
+        lost: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer_tokens", b"answer_tokens", "cached_tokens", b"cached_tokens", "prompt_tokens", b"prompt_tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "is_mirrored", b"is_mirrored", "is_ready", b"is_ready", "lost", b"lost", "server", b"server"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___FinishedRequest: _TypeAlias = FinishedRequest  # noqa: Y015
+Global___RingServer: _TypeAlias = RingServer  # noqa: Y015
 
 @_typing.final
 class EventsRequest(_message.Message):
@@ -1454,10 +1458,10 @@ class EventsRequest(_message.Message):
 
     JOB_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
-    JOINS_TOKENS_FIELD_NUMBER: _builtins.int
+    SERVER_FIELD_NUMBER: _builtins.int
     job: _builtins.str
-    joins_tokens: _builtins.bool
-    """whether the caller reads `WorkerEvent.more_tokens`"""
+    server: _builtins.str
+    """the site that may read the results of this epoch"""
     @_builtins.property
     def epoch(self) -> Global___Epoch: ...
     def __init__(
@@ -1465,11 +1469,11 @@ class EventsRequest(_message.Message):
         *,
         job: _builtins.str = ...,
         epoch: Global___Epoch | None = ...,
-        joins_tokens: _builtins.bool = ...,
+        server: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "job", b"job", "joins_tokens", b"joins_tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "job", b"job", "server", b"server"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1487,7 +1491,6 @@ class WorkerEvent(_message.Message):
     REPORT_FIELD_NUMBER: _builtins.int
     HOLDS_FIELD_NUMBER: _builtins.int
     RECLAIM_FIELD_NUMBER: _builtins.int
-    DIRECT_FIELD_NUMBER: _builtins.int
     DROP_PREFIXES_FIELD_NUMBER: _builtins.int
     LOAD_FIELD_NUMBER: _builtins.int
     MORE_TOKENS_FIELD_NUMBER: _builtins.int
@@ -1519,10 +1522,6 @@ class WorkerEvent(_message.Message):
         """of the peer itself, each second while it lasts"""
 
     @_builtins.property
-    def direct(self) -> Global___DirectEvent:
-        """of the peer itself, when its load changes"""
-
-    @_builtins.property
     def more_tokens(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenEvent]:
         """those that follow `token`, of any requests"""
 
@@ -1537,16 +1536,15 @@ class WorkerEvent(_message.Message):
         report: Global___ReportEvent | None = ...,
         holds: Global___HoldsEvent | None = ...,
         reclaim: Global___ReclaimEvent | None = ...,
-        direct: Global___DirectEvent | None = ...,
         drop_prefixes: _builtins.bool = ...,
         load: _builtins.bytes = ...,
         more_tokens: _abc.Iterable[Global___TokenEvent] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "direct", b"direct", "drop_prefixes", b"drop_prefixes", "epoch", b"epoch", "event", b"event", "failure", b"failure", "holds", b"holds", "reclaim", b"reclaim", "report", b"report", "token", b"token"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "drop_prefixes", b"drop_prefixes", "epoch", b"epoch", "event", b"event", "failure", b"failure", "holds", b"holds", "reclaim", b"reclaim", "report", b"report", "token", b"token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "device", b"device", "direct", b"direct", "drop_prefixes", b"drop_prefixes", "epoch", b"epoch", "event", b"event", "failure", b"failure", "holds", b"holds", "load", b"load", "more_tokens", b"more_tokens", "reclaim", b"reclaim", "report", b"report", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "device", b"device", "drop_prefixes", b"drop_prefixes", "epoch", b"epoch", "event", b"event", "failure", b"failure", "holds", b"holds", "load", b"load", "more_tokens", b"more_tokens", "reclaim", b"reclaim", "report", b"report", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["token", "failure", "alive", "report", "holds", "reclaim", "direct", "drop_prefixes"]  # noqa: Y015
+    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["token", "failure", "alive", "report", "holds", "reclaim", "drop_prefixes"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_event) -> _WhichOneofReturnType_event | None: ...
 
@@ -1782,11 +1780,9 @@ class JobRecord(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     JOB_FIELD_NUMBER: _builtins.int
-    REQUESTS_FIELD_NUMBER: _builtins.int
-    OVER_FIELD_NUMBER: _builtins.int
     ENDED_FIELD_NUMBER: _builtins.int
     HANDED_OVER_FIELD_NUMBER: _builtins.int
-    PREFIXES_FIELD_NUMBER: _builtins.int
+    IN_FLIGHT_FIELD_NUMBER: _builtins.int
     job: _builtins.bytes
     """msgpack of what was asked, the plan and the epoch; empty: as before"""
     ended: _builtins.bool
@@ -1794,69 +1790,50 @@ class JobRecord(_message.Message):
     handed_over: _builtins.bool
     """the owner leaves the mesh: its first successor is to go on"""
     @_builtins.property
-    def requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___RequestRecord]: ...
-    @_builtins.property
-    def over(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """requests that have ended"""
-
-    @_builtins.property
-    def prefixes(self) -> _containers.RepeatedCompositeFieldContainer[Global___CachedPrefix]:
-        """new ones, if the job has several rings"""
+    def in_flight(self) -> _containers.RepeatedCompositeFieldContainer[Global___InFlight]:
+        """of each ring that has requests now"""
 
     def __init__(
         self,
         *,
         job: _builtins.bytes = ...,
-        requests: _abc.Iterable[Global___RequestRecord] | None = ...,
-        over: _abc.Iterable[_builtins.str] | None = ...,
         ended: _builtins.bool = ...,
         handed_over: _builtins.bool = ...,
-        prefixes: _abc.Iterable[Global___CachedPrefix] | None = ...,
+        in_flight: _abc.Iterable[Global___InFlight] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended", b"ended", "handed_over", b"handed_over", "job", b"job", "over", b"over", "prefixes", b"prefixes", "requests", b"requests"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended", b"ended", "handed_over", b"handed_over", "in_flight", b"in_flight", "job", b"job"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___JobRecord: _TypeAlias = JobRecord  # noqa: Y015
 
 @_typing.final
-class RequestRecord(_message.Message):
+class InFlight(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: _builtins.int
-    USER_FIELD_NUMBER: _builtins.int
-    REQUEST_FIELD_NUMBER: _builtins.int
-    TOKENS_FIELD_NUMBER: _builtins.int
     RING_FIELD_NUMBER: _builtins.int
-    id: _builtins.str
-    user: _builtins.str
-    """with `request`"""
-    request: _builtins.bytes
-    """a GenerateRequest, when the record has it for the first time"""
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    POSITIONS_FIELD_NUMBER: _builtins.int
     ring: _builtins.str
-    """the ring that runs it from now on, if the job has several"""
-    @_builtins.property
-    def tokens(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """new ones"""
-
+    requests: _builtins.int
+    positions: _builtins.int
+    """the tokens of their prompts and answers"""
     def __init__(
         self,
         *,
-        id: _builtins.str = ...,
-        user: _builtins.str = ...,
-        request: _builtins.bytes = ...,
-        tokens: _abc.Iterable[_builtins.int] | None = ...,
         ring: _builtins.str = ...,
+        requests: _builtins.int = ...,
+        positions: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "request", b"request", "ring", b"ring", "tokens", b"tokens", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["positions", b"positions", "requests", b"requests", "ring", b"ring"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RequestRecord: _TypeAlias = RequestRecord  # noqa: Y015
+Global___InFlight: _TypeAlias = InFlight  # noqa: Y015
 
 @_typing.final
 class PreVoteRequest(_message.Message):

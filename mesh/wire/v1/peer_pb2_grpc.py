@@ -50,11 +50,6 @@ class PeerStub:
                 request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.ConnectRequest.SerializeToString,
                 response_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.Done.FromString,
                 _registered_method=True)
-        self.Start = channel.unary_unary(
-                '/mesh.wire.v1.Peer/Start',
-                request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.StartRequest.SerializeToString,
-                response_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.Done.FromString,
-                _registered_method=True)
         self.Stop = channel.unary_unary(
                 '/mesh.wire.v1.Peer/Stop',
                 request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.StopRequest.SerializeToString,
@@ -95,9 +90,24 @@ class PeerStub:
                 request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.PrefixPiece.SerializeToString,
                 response_deserializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
                 _registered_method=True)
-        self.Delegate = channel.unary_unary(
-                '/mesh.wire.v1.Peer/Delegate',
-                request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.DelegateRequest.SerializeToString,
+        self.Configure = channel.unary_unary(
+                '/mesh.wire.v1.Peer/Configure',
+                request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.ConfigureRequest.SerializeToString,
+                response_deserializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
+                _registered_method=True)
+        self.Reports = channel.unary_stream(
+                '/mesh.wire.v1.Peer/Reports',
+                request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.ReportsRequest.SerializeToString,
+                response_deserializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
+                _registered_method=True)
+        self.Results = channel.unary_stream(
+                '/mesh.wire.v1.Peer/Results',
+                request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.ResultsRequest.SerializeToString,
+                response_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.WorkerEvent.FromString,
+                _registered_method=True)
+        self.Reroute = channel.unary_unary(
+                '/mesh.wire.v1.Peer/Reroute',
+                request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.RerouteRequest.SerializeToString,
                 response_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.Done.FromString,
                 _registered_method=True)
         self.Events = channel.unary_stream(
@@ -212,13 +222,6 @@ class PeerServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Start(self, request, context):
-        """begin (or resume) a request, at rank 0 of the first stage
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def Stop(self, request, context):
         """end a request early, at rank 0 of the first stage
         """
@@ -275,8 +278,29 @@ class PeerServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Delegate(self, request, context):
-        """that site may start its own callers' requests on its ring of a job
+    def Configure(self, request, context):
+        """have that site serve a job's requests: see mesh.daemon.serving
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Reports(self, request, context):
+        """the figures of those requests
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Results(self, request, context):
+        """a ring's tokens, for the site that serves its requests
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Reroute(self, request, context):
+        """tell an entry peer which sites serve a job's requests after a loss
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -419,11 +443,6 @@ def add_PeerServicer_to_server(servicer, server):
                     request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.ConnectRequest.FromString,
                     response_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.Done.SerializeToString,
             ),
-            'Start': grpc.unary_unary_rpc_method_handler(
-                    servicer.Start,
-                    request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.StartRequest.FromString,
-                    response_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.Done.SerializeToString,
-            ),
             'Stop': grpc.unary_unary_rpc_method_handler(
                     servicer.Stop,
                     request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.StopRequest.FromString,
@@ -464,9 +483,24 @@ def add_PeerServicer_to_server(servicer, server):
                     request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.PrefixPiece.FromString,
                     response_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.SerializeToString,
             ),
-            'Delegate': grpc.unary_unary_rpc_method_handler(
-                    servicer.Delegate,
-                    request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.DelegateRequest.FromString,
+            'Configure': grpc.unary_unary_rpc_method_handler(
+                    servicer.Configure,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.ConfigureRequest.FromString,
+                    response_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.SerializeToString,
+            ),
+            'Reports': grpc.unary_stream_rpc_method_handler(
+                    servicer.Reports,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.ReportsRequest.FromString,
+                    response_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.SerializeToString,
+            ),
+            'Results': grpc.unary_stream_rpc_method_handler(
+                    servicer.Results,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.ResultsRequest.FromString,
+                    response_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.WorkerEvent.SerializeToString,
+            ),
+            'Reroute': grpc.unary_unary_rpc_method_handler(
+                    servicer.Reroute,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.RerouteRequest.FromString,
                     response_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.Done.SerializeToString,
             ),
             'Events': grpc.unary_stream_rpc_method_handler(
@@ -635,33 +669,6 @@ class Peer:
             target,
             '/mesh.wire.v1.Peer/Connect',
             mesh_dot_wire_dot_v1_dot_peer__pb2.ConnectRequest.SerializeToString,
-            mesh_dot_wire_dot_v1_dot_peer__pb2.Done.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Start(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/mesh.wire.v1.Peer/Start',
-            mesh_dot_wire_dot_v1_dot_peer__pb2.StartRequest.SerializeToString,
             mesh_dot_wire_dot_v1_dot_peer__pb2.Done.FromString,
             options,
             channel_credentials,
@@ -890,7 +897,7 @@ class Peer:
             _registered_method=True)
 
     @staticmethod
-    def Delegate(request,
+    def Configure(request,
             target,
             options=(),
             channel_credentials=None,
@@ -903,8 +910,89 @@ class Peer:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/mesh.wire.v1.Peer/Delegate',
-            mesh_dot_wire_dot_v1_dot_peer__pb2.DelegateRequest.SerializeToString,
+            '/mesh.wire.v1.Peer/Configure',
+            mesh_dot_wire_dot_v1_dot_peer__pb2.ConfigureRequest.SerializeToString,
+            mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Reports(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/mesh.wire.v1.Peer/Reports',
+            mesh_dot_wire_dot_v1_dot_peer__pb2.ReportsRequest.SerializeToString,
+            mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Results(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/mesh.wire.v1.Peer/Results',
+            mesh_dot_wire_dot_v1_dot_peer__pb2.ResultsRequest.SerializeToString,
+            mesh_dot_wire_dot_v1_dot_peer__pb2.WorkerEvent.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Reroute(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mesh.wire.v1.Peer/Reroute',
+            mesh_dot_wire_dot_v1_dot_peer__pb2.RerouteRequest.SerializeToString,
             mesh_dot_wire_dot_v1_dot_peer__pb2.Done.FromString,
             options,
             channel_credentials,

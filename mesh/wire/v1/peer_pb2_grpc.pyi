@@ -40,8 +40,6 @@ class PeerStub:
     """make a model of the checkpoint that lies there"""
     Connect: _grpc.UnaryUnaryMultiCallable[_peer_pb2.ConnectRequest, _peer_pb2.Done]
     """open the channels to the neighbours; returns when all are open"""
-    Start: _grpc.UnaryUnaryMultiCallable[_peer_pb2.StartRequest, _peer_pb2.Done]
-    """begin (or resume) a request, at rank 0 of the first stage"""
     Stop: _grpc.UnaryUnaryMultiCallable[_peer_pb2.StopRequest, _peer_pb2.Done]
     """end a request early, at rank 0 of the first stage"""
     Sample: _grpc.UnaryUnaryMultiCallable[_peer_pb2.SampleRequest, _identity_pb2.Packet]
@@ -58,8 +56,14 @@ class PeerStub:
     """that site copies entries from the disk tier of another"""
     ReadPrefix: _grpc.UnaryUnaryMultiCallable[_peer_pb2.PrefixPiece, _identity_pb2.Packet]
     """a piece of an entry's file, encrypted as it is stored"""
-    Delegate: _grpc.UnaryUnaryMultiCallable[_peer_pb2.DelegateRequest, _peer_pb2.Done]
-    """that site may start its own callers' requests on its ring of a job"""
+    Configure: _grpc.UnaryUnaryMultiCallable[_peer_pb2.ConfigureRequest, _identity_pb2.Packet]
+    """have that site serve a job's requests: see mesh.daemon.serving"""
+    Reports: _grpc.UnaryStreamMultiCallable[_peer_pb2.ReportsRequest, _identity_pb2.Packet]
+    """the figures of those requests"""
+    Results: _grpc.UnaryStreamMultiCallable[_peer_pb2.ResultsRequest, _peer_pb2.WorkerEvent]
+    """a ring's tokens, for the site that serves its requests"""
+    Reroute: _grpc.UnaryUnaryMultiCallable[_peer_pb2.RerouteRequest, _peer_pb2.Done]
+    """tell an entry peer which sites serve a job's requests after a loss"""
     Events: _grpc.UnaryStreamMultiCallable[_peer_pb2.EventsRequest, _peer_pb2.WorkerEvent]
     """what the job's workers on this peer report"""
     Gossip: _grpc.UnaryUnaryMultiCallable[_identity_pb2.Packet, _identity_pb2.Packet]
@@ -106,8 +110,6 @@ class PeerAsyncStub(PeerStub):
     """make a model of the checkpoint that lies there"""
     Connect: _aio.UnaryUnaryMultiCallable[_peer_pb2.ConnectRequest, _peer_pb2.Done]  # type: ignore[assignment]
     """open the channels to the neighbours; returns when all are open"""
-    Start: _aio.UnaryUnaryMultiCallable[_peer_pb2.StartRequest, _peer_pb2.Done]  # type: ignore[assignment]
-    """begin (or resume) a request, at rank 0 of the first stage"""
     Stop: _aio.UnaryUnaryMultiCallable[_peer_pb2.StopRequest, _peer_pb2.Done]  # type: ignore[assignment]
     """end a request early, at rank 0 of the first stage"""
     Sample: _aio.UnaryUnaryMultiCallable[_peer_pb2.SampleRequest, _identity_pb2.Packet]  # type: ignore[assignment]
@@ -124,8 +126,14 @@ class PeerAsyncStub(PeerStub):
     """that site copies entries from the disk tier of another"""
     ReadPrefix: _aio.UnaryUnaryMultiCallable[_peer_pb2.PrefixPiece, _identity_pb2.Packet]  # type: ignore[assignment]
     """a piece of an entry's file, encrypted as it is stored"""
-    Delegate: _aio.UnaryUnaryMultiCallable[_peer_pb2.DelegateRequest, _peer_pb2.Done]  # type: ignore[assignment]
-    """that site may start its own callers' requests on its ring of a job"""
+    Configure: _aio.UnaryUnaryMultiCallable[_peer_pb2.ConfigureRequest, _identity_pb2.Packet]  # type: ignore[assignment]
+    """have that site serve a job's requests: see mesh.daemon.serving"""
+    Reports: _aio.UnaryStreamMultiCallable[_peer_pb2.ReportsRequest, _identity_pb2.Packet]  # type: ignore[assignment]
+    """the figures of those requests"""
+    Results: _aio.UnaryStreamMultiCallable[_peer_pb2.ResultsRequest, _peer_pb2.WorkerEvent]  # type: ignore[assignment]
+    """a ring's tokens, for the site that serves its requests"""
+    Reroute: _aio.UnaryUnaryMultiCallable[_peer_pb2.RerouteRequest, _peer_pb2.Done]  # type: ignore[assignment]
+    """tell an entry peer which sites serve a job's requests after a loss"""
     Events: _aio.UnaryStreamMultiCallable[_peer_pb2.EventsRequest, _peer_pb2.WorkerEvent]  # type: ignore[assignment]
     """what the job's workers on this peer report"""
     Gossip: _aio.UnaryUnaryMultiCallable[_identity_pb2.Packet, _identity_pb2.Packet]  # type: ignore[assignment]
@@ -187,14 +195,6 @@ class PeerServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.Done, _abc.Awaitable[_peer_pb2.Done]]:
         """open the channels to the neighbours; returns when all are open"""
-
-    @_abc_1.abstractmethod
-    def Start(
-        self,
-        request: _peer_pb2.StartRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_peer_pb2.Done, _abc.Awaitable[_peer_pb2.Done]]:
-        """begin (or resume) a request, at rank 0 of the first stage"""
 
     @_abc_1.abstractmethod
     def Stop(
@@ -261,12 +261,36 @@ class PeerServicer(metaclass=_abc_1.ABCMeta):
         """a piece of an entry's file, encrypted as it is stored"""
 
     @_abc_1.abstractmethod
-    def Delegate(
+    def Configure(
         self,
-        request: _peer_pb2.DelegateRequest,
+        request: _peer_pb2.ConfigureRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_identity_pb2.Packet, _abc.Awaitable[_identity_pb2.Packet]]:
+        """have that site serve a job's requests: see mesh.daemon.serving"""
+
+    @_abc_1.abstractmethod
+    def Reports(
+        self,
+        request: _peer_pb2.ReportsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_identity_pb2.Packet], _abc.AsyncIterator[_identity_pb2.Packet]]:
+        """the figures of those requests"""
+
+    @_abc_1.abstractmethod
+    def Results(
+        self,
+        request: _peer_pb2.ResultsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_peer_pb2.WorkerEvent], _abc.AsyncIterator[_peer_pb2.WorkerEvent]]:
+        """a ring's tokens, for the site that serves its requests"""
+
+    @_abc_1.abstractmethod
+    def Reroute(
+        self,
+        request: _peer_pb2.RerouteRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.Done, _abc.Awaitable[_peer_pb2.Done]]:
-        """that site may start its own callers' requests on its ring of a job"""
+        """tell an entry peer which sites serve a job's requests after a loss"""
 
     @_abc_1.abstractmethod
     def Events(

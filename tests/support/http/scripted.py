@@ -20,11 +20,11 @@ from mesh.daemon.http.ollama import Ollama
 from mesh.daemon.http.openai import OpenAI
 from mesh.daemon.http.pooling import PoolingApi
 from mesh.daemon.http.server import HTTP_CLIENT, HttpClient
-from mesh.daemon.owner.helpers import Helpers
-from mesh.daemon.owner.requests.request import TextRequest, check_options
+from mesh.daemon.jobs.helpers import Helpers
 from mesh.daemon.services.library import Library, LoadedModel
 from mesh.daemon.services.open_calls import OpenCalls
 from mesh.daemon.services.slots import Slots
+from mesh.daemon.serving.request import TextRequest, check_options
 from mesh.daemon.trust.guard import Guard
 from mesh.errors import IdentityError
 from mesh.frontend.operations import HelperOperations

@@ -32,9 +32,9 @@ def request(max_tokens=20, text="w1 w2 w3", stop=(), **sampling):
     )
 
 
-async def tokens_of(world, message, on_token=lambda count: None):
+async def tokens_of(world, message, on_token=lambda count: None, **how):
     tokens, text, last = [], "", None
-    async for event in generate(world, message):
+    async for event in generate(world, message, **how):
         tokens += event.token_ids
         text += event.text
         last = event

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 import struct
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager
+from dataclasses import replace
+from functools import cached_property
 from pathlib import Path
 
 import msgpack
@@ -14,17 +16,22 @@ from tokenizers.models import WordLevel
 from tokenizers.pre_tokenizers import WhitespaceSplit
 
 from mesh.common.codec import decode, encode
+from mesh.daemon.jobs.helpers import Helpers
 from mesh.daemon.jobs.memory import Claim
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import LoadedShard
+from mesh.daemon.jobs.published import PublishedJob
+from mesh.daemon.jobs.rights import User
 from mesh.daemon.jobs.sleepers import NoSleepers
 from mesh.daemon.owner.coordinator import Coordinator
-from mesh.daemon.owner.helpers import Helpers
-from mesh.errors import DeadlineExceeded, JobNotFound, MeshError, PeerUnreachable, RequestError
+from mesh.daemon.serving.server import REPORT_S
+from mesh.daemon.serving.servers import JobServers
+from mesh.errors import DeadlineExceeded, JobNotFound, PeerUnreachable, RequestError
 from mesh.frontend.operations import HelperOperations
 from mesh.frontend.planning import LoadPlanner, MakePlan
 from mesh.protocol.assignment import Assignment
 from mesh.wire.v1 import peer_pb2
+from tests.support.owner.entries import FakeAnyJob, OneJob, Side, caller_of
 from topology.model import ModelSpec
 from topology.network.eligible import SiteLabels
 from topology.plan import device_of
@@ -33,6 +40,7 @@ from topology.workers import Worker, WorkerState
 
 VOCABULARY = 128
 STEP_S = 0.05
+ADMINISTRATOR = User("local@a", administrator=True)
 SPEC = ModelSpec("toy", 6, 64, 4, 2, 16, 128, VOCABULARY, False, "float32", 256)
 
 
@@ -57,7 +65,7 @@ def ready_worker(request: peer_pb2.PrepareRequest, own: Assignment) -> Worker:
 
 
 class FakePeer:
-    """The calls of one site's peer."""
+    """The calls of one site's peer. Its request servers and its entry for clients are the real ones."""
 
     def __init__(self, site: str, world: World) -> None:
         self.site = site
@@ -94,13 +102,83 @@ class FakePeer:
         self.at_once: list[peer_pb2.ConnectRequest] = []
         self.at_once_error = None
         self.roles: list[tuple[int, str, str]] = []
+        #: The packed configurations that it has got, and the replies and reports that it has sent.
+        self.exchanged: list[bytes] = []
+        #: The channel of the results of each ring, counter and owner, and the scopes of its tasks.
+        self._results = {}
+        self._scopes: set[trio.CancelScope] = set()
 
-    async def _answer(self):
-        await trio.sleep(0.001)
+    @cached_property
+    def servers(self):
+        world = self.world
+
+        async def find_model(job, model, info, offer):
+            return replace(info, tokenizer=world.tokenizer)
+
+        return JobServers(
+            self.site, Side(world, self.site), self, helpers_here(), self.spawn, find_model=find_model,
+            claim=world.claim, is_open=lambda: world.is_open, has_identity=world.has_identity,
+        )  # fmt: skip
+
+    @cached_property
+    def any_job(self):
+        return FakeAnyJob(self, self.world.registries.get(self.site, OneJob(self.world, self.site)))
+
+    def spawn(self, function, *args):
+        """Start a task that ends when the peer is killed."""
+        self._scopes.add(scope := trio.CancelScope())
+
+        async def run():
+            with scope:
+                await function(*args)
+            self._scopes.discard(scope)
+
+        self.world.nursery.start_soon(run)
+
+    async def wait_heard(self):
         while self.silent:
             await trio.sleep(1)
+
+    async def _answer(self, delay_s=0.001):
+        await trio.sleep(delay_s)
+        await self.wait_heard()
         if self.dead:
             raise PeerUnreachable(f"nobody answers at {self.site}")
+
+    async def configure(self, request, timeout_s):
+        with trio.move_on_after(timeout_s):
+            await self._answer()
+            await self.world.hear(request.title.owner)
+            reply = await self.servers.configure(request)
+            self.exchanged += request.config, reply
+            await self._answer(0)
+            return reply
+        raise DeadlineExceeded(f"{self.site} is silent")
+
+    @asynccontextmanager
+    async def reports(self, request):
+        async def iterate(reports):
+            async for report in reports:
+                self.exchanged.append(report)
+                await self._answer(0)
+                await self.world.hear(request.owner)
+                yield report
+
+        await self._answer()
+        async with self.servers.reports(request) as reports, aclosing(iterate(reports)) as heard:
+            yield heard
+
+    async def reroute(self, request):
+        await self._answer()
+        self.any_job.reroute(request)
+
+    def _results_of(self, ring, counter, owner):
+        return self._results.setdefault((ring, counter, owner), trio.open_memory_channel(math.inf))
+
+    @asynccontextmanager
+    async def results(self, request):
+        await self._answer()
+        yield self._results_of(request.job, request.counter, request.holder)[1]
 
     async def prepare(self, request, progress):
         await self._answer()
@@ -131,9 +209,7 @@ class FakePeer:
             if not neighbour.via and frozenset((self.site, neighbour.name.split("/")[0])) in self.world.walls:
                 await trio.sleep(20)
                 raise DeadlineExceeded(f"no answer from {neighbour.name}")
-        for each in request.requests:
-            with suppress(MeshError):
-                await self.start_request(each)
+        self.servers.connected(request)
 
     async def reach(self, site, address):
         await self._answer()
@@ -195,6 +271,8 @@ class FakePeer:
         send, receive = trio.open_memory_channel(math.inf)
         self.listeners.append(send)
         self.epochs[send] = request.epoch
+        if request.server:
+            self._results_of(request.job, request.epoch.counter, request.epoch.owner)
 
         async def iterate():
             async for event in receive:
@@ -209,7 +287,12 @@ class FakePeer:
                 self.listeners.remove(send)
 
     def report(self, event):
-        for listener in self.listeners:
+        """Pass a worker's event on, as `HostedJob.emit` does."""
+        is_result = event.HasField("token") or bool(event.failure.request)
+        for (_, *epoch), (send, _) in self._results.items() if is_result or event.HasField("failure") else ():
+            if epoch == [event.epoch.counter, event.epoch.owner]:
+                send.send_nowait(event)
+        for listener in () if is_result else self.listeners:
             listener.send_nowait(event)
 
     def beat(self, steps):
@@ -227,6 +310,12 @@ class FakePeer:
         for listener in self.listeners:
             listener.close()
         self.listeners.clear()
+        while self._results:
+            self._results.popitem()[1][0].close()
+        for scope in self._scopes:
+            scope.cancel()
+        for server in self.servers._servers.values():
+            server.leave()
 
 
 class NoOtherJobs:
@@ -251,7 +340,7 @@ def coordinator(job, world, quota=None) -> Coordinator:
         job,
         world,
         world.inspector,
-        lambda: None,
+        world.told,
         spawn=world.nursery.start_soon,
         helpers=helpers_here(),
         other_jobs=NoOtherJobs(quota),
@@ -278,6 +367,14 @@ class World:
         self.memory_bytes = memory_bytes
         self.peers = {name: FakePeer(name, self) for name in names}
         self.coordinator = None
+        #: The registry of each site that has one. Other sites own at most the job of the `coordinator`.
+        self.registries = {}
+        self.has_identity, self.is_open = True, False
+        #: The pairs of sites that take each other for lost, and who has a connection to whom.
+        self.cut: set[frozenset] = set()
+        self.called: set[tuple[str, str]] = set()
+        #: While it is set, no server hears its owner or is heard.
+        self.is_owner_frozen = False
         self.inspector_error = None
         self.stalled = False
         self.stepping = False
@@ -308,6 +405,38 @@ class World:
         self.lent = {}
         self.left_out = {}
         nursery.start_soon(self._heartbeats)
+
+    def told(self):
+        """Gossip has news of jobs."""
+        for peer in self.peers.values():
+            if "any_job" in vars(peer):
+                peer.any_job.refresh_owners()
+
+    def jobs(self, side):
+        """The owner and the gossip entry of each job that a site sees at other sites."""
+        found = {}
+        for site in self.peers:
+            for job in (each.job for each in self.registries.get(site, OneJob(self, site)) if not each.job.ended):
+                entry = PublishedJob(
+                    epoch=job.counter, state=job.state, successors=job.successors.sites, addresses=job.addresses,
+                    addresses_version=job.addresses_version,
+                )  # fmt: skip
+                if site != side.site and side.alive(site) and job.epoch >= found.get(job.id, (0, (0, "")))[1]:
+                    found[job.id] = ((site, entry), job.epoch)
+        return {job: told for job, (told, _) in found.items()}
+
+    async def claim(self, request):
+        """Every site may act as a job's owner."""
+
+    async def hear(self, owner):
+        """Return once a server and its owner hear each other."""
+        while self.is_owner_frozen:
+            await trio.sleep(0.1)
+
+    def manager(self, ring=None):
+        """The requests of a ring, by default the job's lead, at its server."""
+        ring = ring or self.coordinator.job.lead
+        return self.peers[ring.plan.stages[0].rank0.site].servers.get(ring.job.id).managers[ring.id]
 
     def snapshot(self):
         names = [peer.site for peer in self.peers.values() if not peer.dead]
@@ -417,6 +546,7 @@ class World:
     async def _heartbeats(self):
         while True:
             await trio.sleep(1)
+            self.told()
             for peer in self.peers.values():
                 if not peer.silent:
                     peer.beat(int(trio.current_time()) if self.stepping else 0)
@@ -469,26 +599,18 @@ class World:
         self.peers[site].report(peer_pb2.WorkerEvent(device="cpu0", epoch=epoch, failure=failure))
 
 
-async def generate(world, message, **options):
-    """The events of a request to the world's job. Closing the iterator ends the request."""
-    send, receive = trio.open_memory_channel(math.inf)
-    scope, done = trio.CancelScope(), trio.Event()
+def generate(world, message, *, user=ADMINISTRATOR, at="a"):
+    """The events of a request that enters at the site `at`. Closing the iterator ends the request."""
+    return world.peers[at].any_job.generate(message, caller_of(user), "")
 
-    async def serve():
-        with scope, send:
-            try:
-                await world.coordinator.requests.serve(message, send.send_nowait, **options)
-            except MeshError as error:
-                send.send_nowait(error)
-        done.set()
 
-    world.nursery.start_soon(serve)
-    try:
-        async for event in receive:
-            if isinstance(event, MeshError):
-                raise event
-            yield event
-    finally:
-        scope.cancel()
-        with trio.CancelScope(shield=True):
-            await done.wait()
+async def serve(world, message, emit, **how):
+    """Give `emit` each event of a request."""
+    async with aclosing(generate(world, message, **how)) as events:
+        async for event in events:
+            emit(event)
+
+
+async def reported():
+    """Wait until the servers and their owner know each other's news."""
+    await trio.sleep(2 * REPORT_S)

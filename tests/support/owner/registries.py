@@ -23,6 +23,7 @@ async def registry(tmp_path):
     async with trio.open_nursery() as nursery:
         world = World(("a", "b"), nursery, write_tokenizer(tmp_path), MEMORY)
         made = Registry("a", world, world.inspector, nursery, lambda: None, helpers=helpers_here(), serves=serves)
+        world.registries["a"] = made
         world.coordinator = made.get(made.submit(ADA, "heartbeats", "auto", {"context": 32}).id)
         yield made
         nursery.cancel_scope.cancel()

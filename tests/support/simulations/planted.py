@@ -23,11 +23,11 @@ from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner import registry
 from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
 from mesh.daemon.owner.registry import Registry
-from mesh.daemon.owner.requests import manager, streams
-from mesh.daemon.owner.requests.request import Request
 from mesh.daemon.owner.ring_state import RingState
 from mesh.daemon.owner.succession import order
 from mesh.daemon.services.any_job import AnyJob
+from mesh.daemon.serving import manager, streams
+from mesh.daemon.serving.request import Request
 from mesh.gossip.membership.absent import Absentees
 from mesh.gossip.membership.verdicts import Verdicts
 from mesh.gossip.state.reconcile import Reconciler
@@ -238,7 +238,7 @@ def a_successor_takes_over_whoever_hears_the_owner(patch):
 @bug("one_owner_a_job", kinds=("cut:half", "cut"), surely=pinned(12, Fault("cut", 10, 10, ("s0",))))
 def an_owner_keeps_a_job_that_was_taken_over(patch):
     @patch(Registry, "give_up")
-    def give_up(original, self, job, owner):
+    def give_up(original, self, job):
         pass
 
 

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 
 from mesh.daemon.host.worker_messages import from_held, to_resumed
-from mesh.daemon.owner.deployment.resumption import followed, resume
+from mesh.daemon.serving.resumption import followed, resume
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.worker import (
     CommandReply,

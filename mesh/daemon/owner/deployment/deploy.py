@@ -5,7 +5,8 @@
 1. *Prepare* gives the shard's peer an `Assignment`. The peer starts a worker, which loads its weights. The reply has
    the worker's *holdings*: its addresses, its open channels, and the requests in its KV cache.
 2. *Connect* tells the worker its neighbours, and from which position to resume each request. It comes after all shards
-   have loaded, because each end of a channel waits for the other.
+   have loaded, because each end of a channel waits for the other. The ring's server says those positions, since only it
+   has the texts.
 
 A *fast failover* skips Prepare, since the workers have reported their holdings in advance (`holdings`).
 
@@ -37,8 +38,7 @@ from mesh.daemon.owner.crashes import Crash
 from mesh.daemon.owner.deployment.detours import Move
 from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
 from mesh.daemon.owner.deployment.outcomes import ShardFailed
-from mesh.daemon.owner.deployment.resumption import prefixes, resume
-from mesh.daemon.owner.deployment.routes import Route, Routes, carries
+from mesh.daemon.owner.deployment.routes import Route, Routes
 from mesh.daemon.owner.ring_state import wire_epoch
 from mesh.errors import DeadlineExceeded, MeshError
 from mesh.protocol.assignment import Assignment, assignments
@@ -46,6 +46,7 @@ from mesh.weights.locate import shown
 from mesh.wire.v1 import peer_pb2
 from topology.model import PREFILL_CHUNK
 from topology.network.encodings import coded_bytes
+from topology.network.paths import carries
 from topology.placement import disk_sites
 from topology.plan import Plan, Shard, Standby, device_of
 from topology.survival.losses import site_of
@@ -235,7 +236,7 @@ async def _connect_shards(
     assigned: Mapping[str, Assignment],
     loaded: Mapping[str, LoadedShard],
 ) -> Deployment:
-    """Have the loaded workers open their channels. The call to the first worker also starts the live requests."""
+    """Have the loaded workers open their channels. The ring's server then starts the live requests."""
     ring = live.ring
     plan = live.plan
     shards = _shards_by_worker(plan)
@@ -250,15 +251,10 @@ async def _connect_shards(
         still_open=OpenChannels(reusable),
     )
 
-    texts = live.serving.texts()
-    cached = {worker: holdings.held for worker, holdings in loaded.items()}
-    resumed = resume(plan, cached, texts, spec.refused_counter, ring.answered_in)
-    needed_positions = [len(text) * len(plan.stages) for text in texts.values()]
-    cached_positions = sum(sum(request.starts) for request in resumed)
-    ring.recovery_log.replays(needed_positions, cached_positions)
-    kept = prefixes(plan, cached, texts, spec.refused_counter)
-    resumed += kept
-    starts = live.begin_requests(keeps_prefixes=bool(kept))
+    requests, prefixes, lengths, _ = await live.resume_requests(loaded, spec.refused_counter)
+    needed_positions = [length * len(plan.stages) for length in lengths]
+    ring.recovery_log.replays(needed_positions, sum(sum(request.starts) for request in requests))
+    resumed = requests + prefixes
 
     async def connect(worker: str) -> None:
         request = peer_pb2.ConnectRequest(
@@ -267,7 +263,6 @@ async def _connect_shards(
             device=shards[worker].device,
             neighbours=neighbours[worker],
             resumed=resumed,
-            requests=starts if worker == plan.stages[0].rank0.key else (),
             shard=pack(assigned[worker]) if spec.holdings else b"",  # a fast failover has sent no Prepare
         )
         await live.view.peer(shards[worker].site).connect(request)

@@ -13,7 +13,7 @@ on TCP because the two transports had not been compared yet.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, Protocol
@@ -152,10 +152,10 @@ def _better(snapshot: Snapshot, paths: Iterable[ChannelPath], *, is_stuck: bool)
 
 
 class Requests(Protocol):
-    """The view of a `RequestManager` that rerouting needs: its live requests, their tokens, and a wait for idleness."""
+    """The view of a `RingTraffic` that rerouting needs: its live requests, their tokens, and a wait for idleness."""
 
     @property
-    def live(self) -> tuple[object, ...]: ...
+    def live(self) -> Sequence[object]: ...
     @property
     def tokens_total(self) -> int: ...
     async def idle(self) -> None: ...

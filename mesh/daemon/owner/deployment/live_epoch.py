@@ -1,7 +1,7 @@
 """Watches one epoch of a ring, from the start of its deployment to the outcome that ends it.
 
-A `LiveEpoch` subscribes to the events of every site in the plan. It passes the tokens among them to the ring's
-requests, and takes every event as a sign of life. A failure is handled in three steps:
+A `LiveEpoch` subscribes to the events of every site in the plan. It takes every event as a sign of life, and
+hears of tokens from the ring's server. A failure is handled in three steps:
 
 1. A `Symptom` appears. A failed worker, channel or connection becomes a *suspicion* at once. Weaker signs, such as a
    late token, a silent site or gossip's verdict, become one only if the site also fails to answer a ping.
@@ -22,21 +22,22 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 
 import trio
 
-from mesh.daemon.jobs.peers import ClusterView
+from mesh.daemon.jobs.peers import ClusterView, LoadedShard
 from mesh.daemon.owner.crashes import Crash
 from mesh.daemon.owner.deployment.deadlines import TICK_S, AnswerTimeout, TokenDeadline
 from mesh.daemon.owner.deployment.failure_detector import CHECK_S, REPORT_TIMEOUT_S, STALL_S, FailureDetector
 from mesh.daemon.owner.deployment.holdings import Holdings
 from mesh.daemon.owner.deployment.outcomes import DeployFailure, Loss, PlannedEnd, RingLoss, ShardFailed
 from mesh.daemon.owner.recovery import Detection
-from mesh.daemon.owner.requests.manager import RequestManager
+from mesh.daemon.owner.requests.ring_traffic import Resumed, RingTraffic, first_site
 from mesh.daemon.owner.ring_state import RingState, wire_epoch
+from mesh.daemon.serving.messages import Suspicion
 from mesh.errors import DeadlineExceeded, MeshError, PeerBusy, PeerUnreachable, WorkerError, is_fenced
 from mesh.protocol.sequences import PREFIX
 from mesh.wire.v1 import peer_pb2
@@ -92,7 +93,7 @@ class LiveEpoch:
     """
 
     def __init__(
-        self, ring: RingState, plan: Plan, view: ClusterView, serving: RequestManager, delays_s: dict[str, float]
+        self, ring: RingState, plan: Plan, view: ClusterView, serving: RingTraffic, delays_s: dict[str, float]
     ) -> None:
         """Begin to supervise the ring's present epoch.
 
@@ -100,7 +101,7 @@ class LiveEpoch:
             ring: The ring's state, whose epoch has just been raised.
             plan: The plan that this epoch deploys.
             view: The way to call the plan's peers.
-            serving: The ring's requests, which get the tokens.
+            serving: The figures of the ring's requests.
             delays_s: How late each site's reports have been. It is updated in place, for the ring's later epochs.
         """
         now = trio.current_time()
@@ -146,6 +147,7 @@ class LiveEpoch:
         self._must_drop_prefixes = trio.Event()
         #: Set once the subscription to every site's events was opened, or has failed.
         self.listening = trio.Event()
+        serving.on_results, serving.on_suspicion = self._on_results, self._on_suspicion
 
     @property
     def served_s(self) -> float:
@@ -255,11 +257,14 @@ class LiveEpoch:
             return ShardFailed(site, WorkerError(f"{death.worker}: {death.cause}"), death.worker)
         return result if interruption is None else interruption
 
-    def begin_requests(self, *, keeps_prefixes: bool = False) -> list[peer_pb2.StartRequest]:
-        """Return the messages that start the live requests along with Connect (`RequestManager.begin_epoch`)."""
-        starts = self.serving.begin_epoch(keeps_prefixes=keeps_prefixes)
-        self._has_requests = bool(starts)
-        return starts
+    async def resume_requests(self, loaded: Mapping[str, LoadedShard], refused_counter: int) -> Resumed:
+        """Begin the epoch at the ring's server: see `RingTraffic.resume`. Raises ShardFailed."""
+        try:
+            resumed = await self.serving.resume(loaded, refused_counter)
+        except MeshError as error:
+            raise ShardFailed(first_site(self.plan), error) from error
+        self._has_requests, self._tokens_before = resumed.has_starts, self.serving.tokens_total
+        return resumed
 
     @property
     def broke_under_requests(self) -> bool:
@@ -413,7 +418,9 @@ class LiveEpoch:
 
     async def _read_events(self, site: str, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Read the events of one site's workers, and suspect the site when the stream ends."""
-        request = peer_pb2.EventsRequest(job=self.ring.id, epoch=wire_epoch(self.ring), joins_tokens=True)
+        request = peer_pb2.EventsRequest(job=self.ring.id, epoch=wire_epoch(self.ring))
+        if site in (self.plan.stages[0].rank0.site, self.plan.stages[-1].rank0.site):
+            request.server = first_site(self.plan)
         reason = f"the peer at {site} stopped reporting"
         started = False
         try:
@@ -448,21 +455,23 @@ class LiveEpoch:
         now = trio.current_time()
         self._worker_detector.reported(worker, now)
         match event.WhichOneof("event"):
-            case "token":
-                for token in (event.token, *event.more_tokens):
-                    self._token_deadline.token(now)
-                    self.serving.accept(token)
             case "alive":
                 if self._worker_detector.stepped(worker, event.alive.steps + event.alive.layers, now):
                     self.serving.worked_s = now
-            case "direct":
-                self.serving.note_direct(event.direct)
             case "holds":
                 self.holdings.take(worker, event.holds)
-            case "failure" if event.failure.request:
-                self.serving.fail(event.failure.request, f"{worker}: {event.failure.reason}")
             case "failure" if self._is_in_ring(worker):
                 self._on_worker_failure(worker, event.failure)
+
+    def _on_results(self) -> None:
+        """Count tokens as a sign of life of the sites that they have come from."""
+        now = trio.current_time()
+        self._token_deadline.token(now)
+        self._site_detector.answered(first_site(self.plan), now)
+
+    def _on_suspicion(self, suspicion: Suspicion) -> None:
+        if suspicion.counter == self.epoch[0] and suspicion.site in self.plan.sites:
+            self.suspect(suspicion.site, suspicion.reason, how=Symptom.CONNECTION)
 
     def _on_worker_failure(self, worker: str, failure: peer_pb2.FailureEvent) -> None:
         """End the epoch because a worker has failed, or has lost its channel to `failure.neighbour`."""
@@ -510,7 +519,7 @@ class LiveEpoch:
             suspended_before_s = self._site_detector.suspended_s
             self._site_detector.check(now)
             self._worker_detector.check(now)
-            self.serving.suspended(self._site_detector.suspended_s - suspended_before_s)
+            self.serving.progress_at += self._site_detector.suspended_s - suspended_before_s
             for site in self._site_detector.silent(now):
                 nursery.start_soon(self.probe, site, f"{site} fell silent", Symptom.LATE_REPORT)
             if not self.serving.decoding:
@@ -531,8 +540,6 @@ class LiveEpoch:
         for worker in self._worker_detector.overdue(now):
             reason = f"the worker {worker} was silent for {REPORT_TIMEOUT_S:.0f} s"
             self.suspect(worker.split("/")[0], reason, worker, how=Symptom.LATE_REPORT)
-        for request in self.serving.live:
-            started = request.started_with is not None and not request.finished
-            if started and self._worker_detector.is_stalled(request.progress_at, now):
-                reason = f"no token and no step for request {request.name} in {STALL_S:.0f} s"
-                self.suspect("", reason, how=Symptom.LATE_TOKEN)
+        has_started = any(request.is_started for request in self.serving.live)
+        if has_started and self._worker_detector.is_stalled(self.serving.progress_at, now):
+            self.suspect("", f"no token and no step for any request in {STALL_S:.0f} s", how=Symptom.LATE_TOKEN)

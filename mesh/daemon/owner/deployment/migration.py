@@ -33,7 +33,8 @@ from mesh.daemon.owner.deployment.layer_migration import inputs, migrate_layers,
 from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
 from mesh.daemon.owner.deployment.readiness import LOOK_S, NewWorkers, is_urgent, with_reported_standbys
 from mesh.daemon.owner.deployment.standbys import Addresses, Standbys, spare
-from mesh.daemon.owner.requests.request import Request
+from mesh.daemon.owner.requests.ring_traffic import RingTraffic
+from mesh.daemon.serving.messages import LiveRequest
 from mesh.errors import MeshError
 from mesh.protocol.assignment import assignments
 from mesh.protocol.stage_changes import extends, lacking
@@ -123,28 +124,32 @@ async def finish_answers(live: LiveEpoch, migration: Migration) -> None:
     if crawls(1 + following.predicted.gain, 1.0):
         return
     cold_layers = sum(stage.end - stage.start for stage in following.stages if stage.rank0.key in migration.cold)
-    awaited = set(serving.live)
+    awaited = _names(serving)
     try:
         with trio.move_on_after(FINISH_S):
-            while awaited.intersection(serving.live) and not is_urgent(live.view, live.plan):
+            while awaited & _names(serving) and not is_urgent(live.view, live.plan):
                 pause_s = replay_s(following, serving.positions) * cold_layers / following.model.layers
                 if pause_s <= SHORT_PAUSE_S:
                     return
                 if time_left_s(live.plan, serving.live) < pause_s:
-                    awaited = set(serving.live)
+                    awaited = _names(serving)
                     serving.hold_back(True)
                 await trio.sleep(LOOK_S)
     finally:
         serving.hold_back(False)
 
 
-def time_left_s(plan: Plan, requests: Collection[Request]) -> float:
+def _names(serving: RingTraffic) -> set[str]:
+    return {each.name for each in serving.live}
+
+
+def time_left_s(plan: Plan, requests: Collection[LiveRequest]) -> float:
     """The predicted time until all requests of a ring have ended, if each takes all the tokens that it may.
 
     Their answers decode side by side, but their prompts are prefilled one after the other.
     """
-    prefill_s = replay_s(plan, sum(len(each.prompt) for each in requests if not each.tokens))
-    return prefill_s + max(each.max_tokens - len(each.tokens) for each in requests) * plan.predicted.token_ms / 1e3
+    prefill_s = replay_s(plan, sum(each.prompt_tokens for each in requests if not each.tokens))
+    return prefill_s + max(each.max_tokens - each.tokens for each in requests) * plan.predicted.token_ms / 1e3
 
 
 def feeds(plan: Plan, following: Plan, loaded: Collection[str]) -> dict[int, ShardChannel]:

@@ -66,7 +66,7 @@ class RingLoss:
     replaceable_worker: str = ""
     #: Whether the only symptom was that a site's reports did not reach the owner.
     reports_missing: bool = False
-    #: Whether no worker failed by itself: see `mesh.daemon.owner.requests.quarantine`. Set only if that decides.
+    #: Whether no worker failed by itself: see `mesh.daemon.serving.quarantine`. Set only if that decides.
     is_external: bool = False
 
     @property

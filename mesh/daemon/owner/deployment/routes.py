@@ -9,7 +9,6 @@ sites make them (`mesh.daemon.network.nat`).
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
@@ -21,8 +20,6 @@ from mesh.common.concurrency import first_of
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.errors import JobFailed, MeshError, PeerUnreachable
 from mesh.wire.v1 import peer_pb2
-from topology.network.paths import relay_limit
-from topology.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)
 
@@ -83,15 +80,6 @@ class ChannelPath:
 def pair_of(one: str, other: str) -> Pair:
     """Two site names as a sorted pair."""
     return (min(one, other), max(one, other))
-
-
-def carries(snapshot: Snapshot, source: str, target: str) -> tuple[float, float]:
-    """The bandwidth in bytes/s and one-way latency in seconds between two sites; 0 within a site or if unknown."""
-    legs = snapshot.legs(source, target)
-    if source == target or not legs:
-        return 0.0, 0.0
-    limit = relay_limit(snapshot, legs[0].target) if len(legs) > 1 else math.inf
-    return min(limit, *(leg.bandwidth for leg in legs)), sum(leg.rtt_s for leg in legs) / 2
 
 
 class Routes:

@@ -22,9 +22,9 @@ from mesh.daemon.jobs.peers import ClusterView, LoadedShard, load_shard
 from mesh.daemon.owner.crashes import Crash
 from mesh.daemon.owner.deployment.deploy import ShardChannel, WorkerLocation, both_ends, on_all, pack, shard_channels
 from mesh.daemon.owner.deployment.holdings import Holdings
-from mesh.daemon.owner.deployment.resumption import followed
 from mesh.daemon.owner.deployment.routes import Pair, Routes, pair_of
 from mesh.daemon.owner.ring_state import RingState, wire_epoch
+from mesh.daemon.serving.resumption import followed
 from mesh.errors import MeshError, WorkerError
 from mesh.protocol.assignment import assignments
 from mesh.weights.locate import shown

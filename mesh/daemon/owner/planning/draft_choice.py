@@ -10,11 +10,11 @@ from typing import Final
 import trio
 
 from mesh.daemon.jobs.drafts import FILES, DraftCandidate, Drafters
+from mesh.daemon.jobs.helpers import Helpers
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView, load_shard, unheard
 from mesh.daemon.jobs.progress import weight_sizes
 from mesh.daemon.owner.deployment.deploy import pack
-from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.planning.drafting import assigned, backend_of, with_draft
 from mesh.daemon.owner.ring_state import RingState, wire_epoch
 from mesh.errors import MeshError
@@ -36,7 +36,7 @@ _ON_ITS_WAY: Final = "may draft: it is fetched for the first stage while the job
 _IN_THE_LOG: Final = "the owner's log says why"
 #: How often a job looks for a draft model while it serves, and how long an epoch serves before it does.
 _MAX_FETCHES, _SETTLE_S = 3, 2.0
-#: Fewer than the failures after which a request is blamed for them (`mesh.daemon.owner.requests.quarantine`).
+#: Fewer than the failures after which a request is blamed for them (`mesh.daemon.serving.quarantine`).
 _MAX_BREAKS: Final = 2
 
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from mesh.daemon.jobs.helpers import Helpers
 from mesh.daemon.jobs.model import Inspector, ModelInfo
-from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.planning.head_choice import with_head
 from mesh.daemon.owner.requests.counters import DraftCounts
 from mesh.daemon.owner.ring_state import RingState

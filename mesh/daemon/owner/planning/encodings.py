@@ -10,11 +10,11 @@ from typing import Final
 import trio
 
 from mesh.daemon.jobs.peers import ClusterView
-from mesh.daemon.owner.deployment.routes import carries
 from mesh.errors import MeshError
 from topology import Plan
 from topology.explain.comparisons import ENCODED
 from topology.network.encodings import LINE_RTT_S, bears_encoding, encodes_if_slow, is_slow
+from topology.network.paths import carries
 from topology.snapshot import Snapshot
 
 #: How long a first plan waits for its links to be measured, and for gossip to bring each figure.

@@ -31,12 +31,9 @@ from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.daemon.owner.planning.sizing import LOOK_S
 from mesh.daemon.owner.planning.waking import Waking
 from mesh.daemon.owner.ranking import Change
-from mesh.daemon.owner.requests.context_need import wanted_contexts
-from mesh.daemon.owner.requests.manager import HEARTBEAT_S
-from mesh.daemon.owner.requests.request import EventSink
 from mesh.daemon.owner.ring_state import RingState
+from mesh.daemon.serving.messages import Grow
 from mesh.errors import MeshError
-from mesh.wire.v1 import mesh_pb2
 from topology import Plan, TopologyError
 from topology.cache_size import CacheSize, explained, without_spare
 
@@ -94,40 +91,29 @@ class ContextGrowth:
         assert plan is not None, "a job that accepts requests has a plan"
         return plan
 
-    async def for_request(
-        self, message: mesh_pb2.GenerateRequest, user: User, emit: EventSink, tokens: int, generated: int
-    ) -> None:
-        """Grow the context for a prompt of so many `tokens`, as far as the mesh has room.
-
-        `generated` is 0, or the length of an answer that has filled its context. Such an answer wakes no machine.
-        """
-        sizing = self._longest.planning.sizing
-        contexts = wanted_contexts(message, tokens, generated, present=sizing.context, longest=self._plan.model.context)
+    async def for_request(self, ask: Grow) -> None:
+        """Grow the context for a server's request, as far as the mesh has room."""
+        sizing, contexts, user = self._longest.planning.sizing, ask.contexts, ask.user
         if contexts[0] > CacheSize.least(self._plan).context:
             sizing.note_long_request()
-        if generated:
+        if ask.is_answering:
             if contexts[-1] <= sizing.context or sizing.is_reclaimed or not self._job.context_may_grow:
                 return
         elif contexts[-1] <= sizing.context:
-            can_wait = self._job.is_ready and not (message.received or sizing.is_reclaimed or self._is_fetching)
+            can_wait = self._job.is_ready and not (ask.is_resumed or sizing.is_reclaimed or self._is_fetching)
             if contexts[0] <= sizing.context or not can_wait or trio.current_time() < self._again_at:
                 return
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(_beat, emit)
-            async with self._lock:
-                has_grown = await self._grow_to_any(contexts, user)
-                may_wake = not (generated or message.inputs.truncate)  # both have an answer without it
-                runner = self._longest
-                if not has_grown and may_wake and (serving := runner.serving_epoch()) is not None:
-                    plan_with = partial(runner.planning.with_woken, serving[1], context=contexts[-1], replicas=1)
-                    may_grow = self._job.context_may_grow and not self._job.has_replaced_files
-                    try:
-                        if may_grow and await runner.waking.beside(plan_with, [user]):
-                            await self._grow_to_any(contexts, user)
-                    except MeshError as error:
-                        logger.info("job %s wakes no site for context %d: %s", self._job.id, contexts[-1], error)
-            nursery.cancel_scope.cancel()
-        self._job.raise_if_unavailable()
+        async with self._lock:
+            has_grown = await self._grow_to_any(contexts, user)
+            runner = self._longest
+            if not has_grown and ask.may_wake and (serving := runner.serving_epoch()) is not None:
+                plan_with = partial(runner.planning.with_woken, serving[1], context=contexts[-1], replicas=1)
+                may_grow = self._job.context_may_grow and not self._job.has_replaced_files
+                try:
+                    if may_grow and await runner.waking.beside(plan_with, [user]):
+                        await self._grow_to_any(contexts, user)
+                except MeshError as error:
+                    logger.info("job %s wakes no site for context %d: %s", self._job.id, contexts[-1], error)
 
     async def _grow_to_any(self, contexts: list[int], user: User) -> bool:
         """Grow to the first of these contexts that has room. Returns whether one has."""
@@ -233,9 +219,3 @@ class ContextGrowth:
 
 def _layers(plan: Plan) -> tuple[object, ...]:
     return tuple((stage.end, *(shard.site for shard in stage.shards)) for stage in plan.stages)
-
-
-async def _beat(emit: EventSink) -> None:
-    while True:
-        await trio.sleep(HEARTBEAT_S)
-        emit(mesh_pb2.GenerateEvent(working=True, waiting_for="a longer context"))

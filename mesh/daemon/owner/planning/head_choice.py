@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Final
 
 from mesh.daemon.jobs.drafts import Drafters
+from mesh.daemon.jobs.helpers import Helpers
 from mesh.daemon.jobs.model import Inspector, ModelInfo
-from mesh.daemon.owner.helpers import Helpers
 from mesh.errors import MeshError, ModelError
 from mesh.models.files import read_config
 from mesh.weights.locate import shown

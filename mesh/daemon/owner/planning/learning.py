@@ -11,11 +11,10 @@ import trio
 
 from mesh.daemon.owner.planning.links import MetLinks
 from mesh.daemon.owner.planning.move_rules import FACTOR
-from mesh.daemon.owner.requests.manager import RequestManager
-from mesh.daemon.owner.requests.pace import Pace
-from mesh.daemon.owner.requests.pass_log import PassLog
+from mesh.daemon.owner.requests.ring_traffic import RingTraffic
 from mesh.daemon.owner.ring_state import RingState
 from mesh.daemon.owner.state.speed import slow_devices
+from mesh.daemon.serving.pace import Pace
 from topology.cache_size import smallest
 from topology.plan import Plan
 from topology.replan.measured import MeasuredRing
@@ -35,7 +34,7 @@ _RARE, _STEP = 0.35, 0.05
 class Learning:
     """What one ring has learnt from its own steps, over all of its epochs."""
 
-    def __init__(self, ring: RingState, serving: RequestManager) -> None:
+    def __init__(self, ring: RingState, serving: RingTraffic) -> None:
         self._ring = ring
         self._serving = serving
         self._amended_s = -math.inf
@@ -60,7 +59,7 @@ class Learning:
     @property
     def last_pace(self) -> Pace | None:
         """The latest pace that the ring has had anywhere, which tells its noise and its load."""
-        return self._serving.paces.last_pace
+        return self._serving.last_pace
 
     @property
     def is_idle(self) -> bool:
@@ -77,7 +76,7 @@ class Learning:
         speed, devices = self._ring.speed, slow_devices(plan, snapshot)
         before = speed.devices, bool(speed.links_s)
         speed.devices = devices
-        self.links.observe(plan, snapshot, self._serving.paces.last_pass, trio.current_time())
+        self.links.observe(plan, snapshot, self._serving.last_pass, trio.current_time())
         if devices:
             self.links.excuse()
         speed.links_s = self.links.latencies_s(trio.current_time())
@@ -89,11 +88,11 @@ class Learning:
             return
         speed.remedy = ""
         if any(before):
-            self._serving.passes = PassLog(len(plan.stages))
+            self._serving.forget_passes()
 
     def forget_pace(self) -> None:
         """Measure the pace anew, because a speed has changed. A move must not be judged by a pace from before that."""
-        self._serving.paces.restart()
+        self._serving.forget_pace()
 
     def drafts_fail(self) -> bool:
         """Update `max_chance` from a ring that may have stages only for its drafts. Returns whether to plan again."""

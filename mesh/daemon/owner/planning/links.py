@@ -19,11 +19,11 @@ from itertools import combinations
 from statistics import fmean
 from typing import Final, NamedTuple
 
-from mesh.daemon.owner.deployment.routes import carries
 from mesh.daemon.owner.planning.move_rules import LINK_REMEMBERED_S, is_link_slow
-from mesh.daemon.owner.requests.pace import FRESH_S, WINDOWS, MeanPass
+from mesh.daemon.serving.pace import FRESH_S, WINDOWS, MeanPass
 from topology.model import DTYPE_BYTES
 from topology.network.encodings import coded_bytes
+from topology.network.paths import carries
 from topology.plan import Plan
 from topology.snapshot import Link, Snapshot
 

@@ -32,7 +32,7 @@ Noticing
 2. A link is *slow* if the ring's frames take 1.5 times as long on it as its probes promised, and that makes a token
    take a tenth longer. Frames are the judge because probes are small and rare: they miss jitter, loss and a narrowed
    line. Plans use the frames' time until half an hour after the last slow frame.
-3. New requests prefer a faster replica at once, because that costs nothing (`mesh.daemon.owner.requests.shares`).
+3. New requests prefer a faster replica at once, because that costs nothing (`mesh.daemon.serving.shares`).
 4. The ring is planned again once a change has lasted a minute, so a slow half minute moves nothing. After two moves
    within an hour the wait is two minutes, after three it is four, and so on, because moves have not helped for long.
 
@@ -93,7 +93,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from mesh.daemon.owner.requests.pace import Pace
+from mesh.daemon.serving.pace import Pace
 from topology.plan import Plan
 from topology.replan.keep import STAY, TOLERANCE
 from topology.typical_request import TypicalRequest

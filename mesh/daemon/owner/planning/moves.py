@@ -42,9 +42,9 @@ from mesh.daemon.owner.planning.move_rules import (
 from mesh.daemon.owner.planning.planning import MoveTerms, RingPlanner
 from mesh.daemon.owner.planning.trials import Trials, devices_of
 from mesh.daemon.owner.ranking import Change, may_move_for_speed
-from mesh.daemon.owner.requests.pass_log import MIN_S
 from mesh.daemon.owner.ring_state import RingState
 from mesh.daemon.owner.state.speed import move_in_words
+from mesh.daemon.serving.pass_log import MIN_S
 from mesh.errors import MeshError
 from topology import Constraints, Plan, TopologyError
 from topology.plan import device_of

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import trio
 
 from mesh.daemon.jobs.drafts import Drafters
+from mesh.daemon.jobs.helpers import Helpers
 from mesh.daemon.jobs.ids import job_of_ring
 from mesh.daemon.jobs.memory import Claimant, Purpose, victims
 from mesh.daemon.jobs.model import Inspector, ModelInfo
@@ -23,7 +24,6 @@ from mesh.daemon.owner.crashes import Crash, Fallbacks
 from mesh.daemon.owner.deployment.migration import by_device, in_place
 from mesh.daemon.owner.deployment.outcomes import ShardFailed
 from mesh.daemon.owner.dropped import DROPPED, dropped
-from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.planning.capacity import answering, priced_devices, restored, withholds_rent
 from mesh.daemon.owner.planning.draft_choice import DraftChoice
 from mesh.daemon.owner.planning.drafting import chance_of, leaks_draft, planned, token_bytes, with_counted_head
@@ -38,7 +38,7 @@ from mesh.daemon.owner.planning.sizing import RECLAIMED_S, CacheSizer
 from mesh.daemon.owner.planning.trials import devices_of
 from mesh.daemon.owner.planning.turns import Turns
 from mesh.daemon.owner.ranking import Change, may_rent_to_restore
-from mesh.daemon.owner.requests.manager import RequestManager
+from mesh.daemon.owner.requests.ring_traffic import RingTraffic
 from mesh.daemon.owner.ring_state import RingState
 from mesh.daemon.owner.workload import FREED_S
 from mesh.errors import (
@@ -134,7 +134,7 @@ class RingPlanner:
         helpers: Helpers,
         *,
         losses: RingLosses,
-        serving: RequestManager,
+        serving: RingTraffic,
         aids: PlanningAids,
         taken: frozenset[str] = frozenset(),
     ) -> None:

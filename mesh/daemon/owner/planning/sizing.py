@@ -18,9 +18,9 @@ import trio
 
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.planning.capacity import turn_s
-from mesh.daemon.owner.requests.context_need import ContextNeed
-from mesh.daemon.owner.requests.manager import RequestManager
+from mesh.daemon.owner.requests.ring_traffic import RingTraffic
 from mesh.daemon.owner.ring_state import RingState
+from mesh.daemon.serving.context_need import ContextNeed
 from topology import Plan
 from topology.cache_size import CacheSize, enlarged, explained, fits, free_beside, is_elastic, resized
 from topology.explain.eviction import held_by
@@ -42,7 +42,7 @@ KEEP_LONG_S: Final = 600.0
 class CacheSizer:
     """Chooses the size of one ring's KV caches, over all of its epochs."""
 
-    def __init__(self, ring: RingState, view: ClusterView, serving: RequestManager) -> None:
+    def __init__(self, ring: RingState, view: ClusterView, serving: RingTraffic) -> None:
         self._ring = ring
         self._view = view
         self._serving = serving
@@ -72,7 +72,7 @@ class CacheSizer:
     @property
     def need(self) -> ContextNeed:
         """The context length that the ring's accepted requests need."""
-        return ContextNeed.of(self._serving.accepted)
+        return self._serving.need
 
     def sized(self, plan: Plan, snapshot: Snapshot, *, at_least: int, draft_token_bytes: int) -> Plan:
         """Size the KV caches of a new plan made from `snapshot`, with a context of `at_least` tokens."""
@@ -203,7 +203,7 @@ class CacheSizer:
         return explained(resized(plan, CacheSize.of(best)), self._ring.wanted) if worth else None
 
     def _is_between_requests(self) -> bool:
-        return self._serving.ready and not (self.need.whole or self._serving.load > len(self._serving.live))
+        return self._serving.ready and not self.need.whole
 
     def _steady_s(self, now: float) -> float:
         """How many seconds a new KV cache size must remain the best before the ring is resized.

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from mesh.daemon.owner.planning.move_rules import TRIAL_S, has_lost, is_slower, shunned_s
-from mesh.daemon.owner.requests.pace import WINDOWS, Pace
 from mesh.daemon.owner.state.speed import slow_devices
+from mesh.daemon.serving.pace import WINDOWS, Pace
 from topology.plan import Plan, device_of
 from topology.snapshot import Snapshot
 

@@ -32,7 +32,7 @@ PlanWith = Callable[[frozenset[str]], Awaitable[Plan]]
 
 
 class Requests(Protocol):
-    """The methods of `mesh.daemon.owner.requests.router.RequestRouter` that `Waking` needs."""
+    """The methods of `mesh.daemon.owner.requests.job_traffic.JobTraffic` that `Waking` needs."""
 
     @property
     def users(self) -> Collection[User]: ...

@@ -1,1 +1,1 @@
-"""The live requests of a job: one generation each, over one ring or several replicas."""
+"""The owner's side of a job's requests: it says where they are served, and knows them only by figures."""

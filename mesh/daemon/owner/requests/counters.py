@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from mesh.daemon.owner.requests.timeline import Timeline
 from topology.model import ModelSpec
 from topology.replan.measured import MeasuredRing
 
@@ -37,7 +36,7 @@ class RequestTotals:
     measured: MeasuredRing | None = None
     measured_s: float = 0.0
 
-    def count_drafts(self, model: ModelSpec, timeline: Timeline) -> None:
+    def count_drafts(self, model: ModelSpec, accepted: int, missed: int) -> None:
         """Count a finished request's drafts for the draft model or head that its plan's `model` has, if any."""
         if model.drafting is not None:
             counts = self.draft_counts
@@ -45,5 +44,5 @@ class RequestTotals:
             counts = self.head_counts.setdefault(model.head.content, DraftCounts())
         else:
             return
-        counts.accepted += timeline.counted["accepted"]
-        counts.rejected += timeline.missed
+        counts.accepted += accepted
+        counts.rejected += missed

@@ -200,5 +200,4 @@ class Revival:
             if waiting:
                 logger.warning("job %s waits for %s", runner.ring.job.id, waiting)
             runner.ring.set_waiting(waiting)
-            runner.serving.wake()
             self._on_change()

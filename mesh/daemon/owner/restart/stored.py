@@ -11,18 +11,10 @@ from typing import Final
 
 from mesh.common.codec import Malformed, convert, decode_json, encode_json
 from mesh.daemon.jobs.model import ModelInfo
+from mesh.daemon.jobs.model_document import InfoDocument, info_document, read_info
 from mesh.daemon.owner.crashes import Fallbacks
 from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.owner.job_record import (
-    InfoDocument,
-    JobRecord,
-    Quota,
-    check_job,
-    info_document,
-    quota_document,
-    read_info,
-    read_quota,
-)
+from mesh.daemon.owner.job_record import JobRecord, Quota, check_job, quota_document, read_quota
 from topology import Plan, TopologyError
 
 VERSION: Final = 1

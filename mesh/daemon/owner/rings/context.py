@@ -6,14 +6,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
+from mesh.daemon.jobs.helpers import Helpers
 from mesh.daemon.jobs.peers import ClusterView
-from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.planning import PlanningAids
 from mesh.daemon.owner.planning.waking import ModelSources
-from mesh.daemon.owner.requests.cache_keys import CacheKeys
 from mesh.daemon.owner.requests.counters import RequestTotals
-from mesh.daemon.owner.requests.router import RequestRouter
+from mesh.daemon.owner.requests.job_traffic import JobTraffic
 from mesh.daemon.owner.ring_state import RingState
 from mesh.daemon.owner.rings.opening import ModelOpener
 from topology import Plan
@@ -26,7 +25,7 @@ class JobControl(Protocol):
     """What a ring may ask of its job as a whole. `Coordinator` implements it."""
 
     @property
-    def requests(self) -> RequestRouter:
+    def requests(self) -> JobTraffic:
         """The requests of the job, on all of its rings."""
 
     def deal(self, plan: Plan) -> Plan:
@@ -63,8 +62,6 @@ class JobContext:
     aids: PlanningAids
     #: Tells whether a model's files were replaced, or lie only at sleeping sites.
     sources: ModelSources | None
-    #: The keys of the job's prefix caches on disk.
-    cache_keys: CacheKeys
     #: Counts the requests for the job's model.
     served: RequestTotals | None
     #: Runs an async function in the daemon's nursery, so that it can outlast the job.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import count
 from typing import Final
 
@@ -17,6 +17,8 @@ from mesh.daemon.owner.rings.context import Admit, JobContext
 from mesh.daemon.owner.rings.runner import RingRunner
 from mesh.errors import MeshError
 from mesh.protocol.job_states import JobState
+from mesh.protocol.limits import MAX_TOKENS
+from mesh.wire.v1 import peer_pb2
 from topology.plan import Plan, device_of
 
 logger = logging.getLogger(__name__)
@@ -142,6 +144,12 @@ class JobRings:
         for runner in self:
             if runner.ring.plan is not None:
                 runner.take_over(owner, quiet_s)
+
+    def expect(self, in_flight: Iterable[peer_pb2.InFlight]) -> None:
+        """Expect the requests that a former owner has last known of."""
+        for each in in_flight:
+            if (runner := self._runners.get(each.ring)) is not None:
+                runner.serving.expect(each.requests, min(each.positions, MAX_TOKENS * each.requests))
 
     async def evict(self, reason: str) -> None:
         """Free the memory of all rings, after which the listed rings wait for capacity. The caller sets the timeout."""

@@ -11,11 +11,11 @@ import trio
 
 from mesh.daemon.jobs.drafts import Drafters
 from mesh.daemon.jobs.fetch import HubDownloads
+from mesh.daemon.jobs.helpers import Helpers
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.progress import JobProgress, LoadProgress
 from mesh.daemon.owner.deployment.download import download_for
-from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.adapters import open_with_adapters, with_roots
 from mesh.daemon.owner.planning.capacity import AGAIN_S

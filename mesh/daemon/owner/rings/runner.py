@@ -39,7 +39,6 @@ from mesh.daemon.owner.deployment.deploy import Deployment, EpochSpec, deploy, r
 from mesh.daemon.owner.deployment.detours import Detours
 from mesh.daemon.owner.deployment.eviction import FINISH_S, Eviction, evict_for, evict_when_idle
 from mesh.daemon.owner.deployment.live_epoch import PING_DEADLINE_S, LiveEpoch
-from mesh.daemon.owner.deployment.nearby_prefixes import NearbyPrefixes
 from mesh.daemon.owner.deployment.outcomes import (
     DeployFailure,
     EpochOutcome,
@@ -73,8 +72,7 @@ from mesh.daemon.owner.planning.moves import Moves
 from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.daemon.owner.planning.waking import Waking
 from mesh.daemon.owner.recovery import Detection, Recovery
-from mesh.daemon.owner.requests.manager import RequestManager
-from mesh.daemon.owner.requests.quarantine import SUSPECT_BREAKS
+from mesh.daemon.owner.requests.ring_traffic import RingTraffic
 from mesh.daemon.owner.ring_state import RingState, wire_epoch
 from mesh.daemon.owner.rings.context import Admit, JobContext
 from mesh.daemon.owner.rings.maintenance import Maintenance, wait_recovered
@@ -118,8 +116,8 @@ class RingRunner:
         self.ring = ring
         #: The model; None until it has been opened.
         self.info: ModelInfo | None = None
-        #: The ring's requests, which outlast its epochs.
-        self.serving = RequestManager(ring, view, context.helpers, context.served, context.cache_keys)
+        #: The figures of the ring's requests, which outlast its epochs.
+        self.serving = RingTraffic(ring, context.control.requests, context.helpers, context.served)
         self._context = context
         self._view = view
         self._spawn = context.spawn
@@ -143,10 +141,9 @@ class RingRunner:
             model=lambda: self.model,
             release=lambda ends: self.release_workers(ring.plan, ends=ends),
         )
-        self.serving.gather_prefixes = NearbyPrefixes(context.job, view, lambda: self.serving.cache_id).gather
         self.serving.may_hold = self.waits.may_hold
-        self.serving.on_direct = context.control.requests.note_direct
-        self.serving.longest_context = lambda: context.control.requests.context
+        self.serving.lost_sites = lambda: self._losses.sites(trio.current_time())
+        self.serving.on_long_request = self.planning.sizing.note_long_request
         moves = Moves(ring, view, self.planning, self._losses, self.waits.wake_for_move)
         #: Looks for better paths, placements and cache sizes while the ring serves.
         self._maintenance = Maintenance(context, self.planning, moves, self._detours)
@@ -258,7 +255,6 @@ class RingRunner:
         if self._context.job.is_unloaded:
             self.waits.note_unloaded()
             return
-        self.serving.inherited = True
         ring.crashes.note_answer(ring.id, plan)
         home = ring.home = ring.home or plan
         self._losses.missed |= set(home.sites) - set(plan.sites)  # perhaps only the former owner had lost them
@@ -341,7 +337,7 @@ class RingRunner:
         """Release all workers after an eviction, and leave the other job the time to take their memory."""
         ring, reason = self.ring, self._eviction.reason
         self._live = None
-        self.serving.lost(reason, blameless=True)
+        self.serving.note_loss(reason, blameless=True)
         self._transition(JobState.RECOVERING if ring.plan is not None else ring.state)
         ring.unplace(ring.sites)
         await self.release_workers(ring.plan, ends=reason == UNLOADED)
@@ -388,7 +384,7 @@ class RingRunner:
         if isinstance(outcome, Loss) and crash is not None:
             verdict, fallback = await self._count_crash(crash, outcome, live, spec)
         elif isinstance(outcome, Loss):
-            verdict = self._count_loss(outcome, spec)
+            verdict = await self._count_loss(outcome, spec)
         ended = EndedEpoch(
             job=self.ring.id,
             counter=self.ring.counter,
@@ -606,7 +602,6 @@ class RingRunner:
         self.loaded_in_s = max(self.loaded_in_s, self.ready_at_s - began_at)
         self._transition(JobState.READY)
         self.ring.recovery_log.served()
-        nursery.start_soon(self.serving.serve_epoch, live.suspect)
         nursery.start_soon(self._publish_when_recovered)
         nursery.start_soon(self._maintenance.run, live, deployment, self.model)
         nursery.start_soon(self.planning.drafts.fetch, self.model, live.plan)
@@ -671,8 +666,7 @@ class RingRunner:
 
         Finding that out can take a second, so the answer is simply False unless some request is under suspicion.
         """
-        has_suspect = any(request.breaks >= SUSPECT_BREAKS for request in self.serving.live)
-        if not has_suspect or loss.sites or self._losses.is_nearly_exhausted:
+        if not self.serving.has_suspect or loss.sites or self._losses.is_nearly_exhausted:
             return False
         return await live.broke_from_outside(loss)
 
@@ -688,7 +682,7 @@ class RingRunner:
         self.waits.is_interrupted = False
         self._transition(JobState.RECOVERING if self.ring.has_served else ring.state)
         if not crashes.repeats(ring.id, crash):
-            return self._count_loss(loss, spec), None
+            return await self._count_loss(loss, spec), None
         if fallback := await self.planning.without_suspect(self.model, live.plan, crash, has_served=ring.has_served):
             # A group is given up at its first failure, which clears no request: a poison request may have caused it.
             # Nor does a device, or a poison request would be followed from device to device, with two loads on each.
@@ -696,7 +690,7 @@ class RingRunner:
             is_explained = suspect.kind not in (GROUP, DEVICE) or live.is_loading
             if is_explained:
                 self.serving.acquit()
-            self.serving.lost(loss.reason, blameless=is_explained)
+            await self.serving.lost(loss.reason, blameless=is_explained)
             self._losses.note_fallback()
             if crash.ending == GROUP:
                 await self.release_workers(ring.plan, fallback, restart=crash.worker, failed_group=crash)
@@ -704,18 +698,18 @@ class RingRunner:
                 await self.release_workers(ring.plan, ends=True)
             return LossVerdict(), fallback
         if crash.is_external:  # the memory may come free
-            return self._count_loss(loss, spec), None
+            return await self._count_loss(loss, spec), None
         explanation = crashes.dead_end(crash, live.plan, ring.wanted)
         if live.is_loading:
             crashes.pardon(ring.id)
             return LossVerdict(fatal=ShardFailed("", WorkerError(explanation))), None
         # One request may be the cause after all, so the requests get the error, and the job stays.
-        verdict = self._count_loss(RingLoss(explanation), spec)
-        if all(request.finished for request in self.serving.live):
+        verdict = await self._count_loss(RingLoss(explanation), spec)
+        if all(request.is_finished for request in self.serving.live):
             crashes.pardon(ring.id)
         return verdict, None
 
-    def _count_loss(self, loss: Loss, spec: EpochSpec) -> LossVerdict:
+    async def _count_loss(self, loss: Loss, spec: EpochSpec) -> LossVerdict:
         """Count a ring's failure against the sites, requests or network paths that may have caused it.
 
         The verdict says how long to pause, or that this was one loss too many. A loss is *excused* if its likely
@@ -725,13 +719,13 @@ class RingRunner:
         logger.warning("job %s continues%s: %s", self.ring.id, without, loss.reason)
         now = trio.current_time()
         if isinstance(loss, DeployFailure):
-            return self._count_deploy_failure(loss, spec, now)
+            return await self._count_deploy_failure(loss, spec, now)
         if not loss.blameless and self.ring.plan is not None:
             self.planning.drafts.note_break(self.model, self.ring.plan)
-        ended_requests = self.serving.lost(loss.reason, blameless=loss.blameless, is_external=loss.is_external)
+        ended_requests = await self.serving.lost(loss.reason, blameless=loss.blameless, is_external=loss.is_external)
         return self._losses.note(loss, now, excused=ended_requests > 0)
 
-    def _count_deploy_failure(self, loss: DeployFailure, spec: EpochSpec, now: float) -> LossVerdict:
+    async def _count_deploy_failure(self, loss: DeployFailure, spec: EpochSpec, now: float) -> LossVerdict:
         """Do the work of `_count_loss` for an epoch that never came to serve."""
         error = loss.shard.error
         has_progressed = self.ring.fetched_in == self.ring.counter
@@ -747,7 +741,7 @@ class RingRunner:
             self._detours.failed(spec.move, now)
         ended_requests = 0
         if loss.suspects_requests:
-            ended_requests = self.serving.lost(loss.reason, blameless=False, is_external=loss.is_external)
+            ended_requests = await self.serving.lost(loss.reason, blameless=False, is_external=loss.is_external)
         excused = ended_requests > 0 or is_device_fault(error)  # the next plan leaves a faulty device out
         verdict = self._losses.note(loss, now, excused=excused, persists=self.waits.outlasts_errors)
         left_out = {*self.ring.feedback.faulty, *self._losses.refusing_devices}

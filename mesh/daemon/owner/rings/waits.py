@@ -27,7 +27,7 @@ from mesh.daemon.owner.planning.capacity import AGAIN_S, Shortage, await_rival_o
 from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.daemon.owner.planning.waking import Waking, shortfall
-from mesh.daemon.owner.requests.manager import RequestManager
+from mesh.daemon.owner.requests.ring_traffic import RingTraffic
 from mesh.daemon.owner.rings.context import Admit, JobContext
 from mesh.errors import REPLACED, MeshError, ModelError, PlanError, is_without_source
 from mesh.protocol.job_states import RELOAD, JobState
@@ -44,7 +44,7 @@ class RingWaits:
     def __init__(
         self,
         context: JobContext,
-        serving: RequestManager,
+        serving: RingTraffic,
         planning: RingPlanner,
         losses: RingLosses,
         *,

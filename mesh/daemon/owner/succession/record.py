@@ -1,64 +1,23 @@
-"""The record of a job that its successors keep: the submission, the rings, and the running requests. Pure.
-
-A successor gets the requests only if it computes for the job (`mesh.daemon.owner.succession.replication`).
-
-The owner sends deltas a few times a second, asynchronously to the clients' streams. So a successor's copy may lack the
-last tokens. Those are recomputed, and come out the same.
-"""
+"""The record of a job that its successors keep: the submission and the rings, but no request. Pure."""
 
 from __future__ import annotations
 
-import math
-from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
-from itertools import islice
-from types import MappingProxyType
-from typing import Any, Final, Protocol
+from dataclasses import dataclass, replace
+from typing import Any, Final
 
-from google.protobuf.message import DecodeError
 from msgspec import Struct
 
 from mesh.common.codec import decode, encode
 from mesh.daemon.jobs.model import ModelInfo
+from mesh.daemon.jobs.model_document import InfoDocument, info_document, read_info
 from mesh.daemon.owner.crashes import Fallbacks
 from mesh.daemon.owner.job import MAX_IDEMPOTENCY_KEYS, NAME_CHARACTERS, OwnedJob
-from mesh.daemon.owner.job_record import (
-    InfoDocument,
-    JobRecord,
-    Quota,
-    RingRecord,
-    check_job,
-    info_document,
-    quota_document,
-    read_info,
-    read_quota,
-)
-from mesh.daemon.owner.requests.affinity import MAX_HASHES, MAX_USER_CHARACTERS
-from mesh.protocol.prefixes import HASH_BYTES, MAX_SENT
-from mesh.sampling import SamplingParams
+from mesh.daemon.owner.job_record import JobRecord, Quota, RingRecord, check_job, quota_document, read_quota
 from mesh.weights.locate import shown
-from mesh.wire.v1 import mesh_pb2, peer_pb2
 from topology import Plan
 
-#: The limits of a record: requests per job, bytes of a request message, and tokens of an answer. Requests beyond these
-#: limits still resume if their client sends the tokens that it has received.
-MAX_REQUESTS: Final = 256
-MAX_REQUEST_BYTES: Final = 1 << 20
-MAX_TOKENS: Final = 1 << 15
-#: The bytes of new requests after which the others wait for the next delta. A successor takes 32 MiB at once.
-DELTA_BYTES: Final = 8 << 20
 #: The maximum size of a packed job, with its plan and program: another site sends it, and parsing blocks the daemon.
 MAX_JOB_BYTES: Final = 8 << 20
-
-
-class RecordedStream(Protocol):
-    """The fields of a `RequestStream` that are replicated to a job's successors."""
-
-    message: mesh_pb2.GenerateRequest
-    user: str
-    tokens: list[int]
-    over: bool
 
 
 class _SentRing(Struct):
@@ -112,7 +71,6 @@ class _SentJob(Struct):
     workers: dict[str, int]
     report: dict[str, Any]
     asked: tuple[str, ...]
-    breaks: dict[str, tuple[int, int]]
     appointments: tuple[bytes, ...]
     weights: bytes
     foreground: dict[str, int]
@@ -125,16 +83,12 @@ class _SentJob(Struct):
 
 
 def pack_job(job: OwnedJob, info: ModelInfo | None, appointment: bytes, weights: bytes = b"") -> bytes:
-    """Serialise a job, without its requests, for a successor.
+    """Serialise a job for a successor.
 
     `info` is the served model, if any, and `weights` the offer that identifies it (`SiteWeights.offer`). `appointment`
     is the signed statement that names the successors.
     """
-    return pack_record(JobRecord.running(job, info), appointment, weights)
-
-
-def pack_record(record: JobRecord, appointment: bytes, weights: bytes) -> bytes:
-    """Serialise a record for another site. See `pack_job`."""
+    record = JobRecord.running(job, info)
     sent = _SentJob(
         id=record.id,
         model=shown(record.model),
@@ -162,7 +116,6 @@ def pack_record(record: JobRecord, appointment: bytes, weights: bytes) -> bytes:
         workers=record.workers,
         report=record.report,
         asked=record.idempotency_keys,
-        breaks=dict(islice(record.breaks.items(), MAX_REQUESTS)),
         appointments=(*record.appointments, appointment),
         weights=weights,
         foreground=dict(record.foreground),
@@ -188,6 +141,8 @@ class RecordedJob:
 
         The priority is capped at 0, because a site could otherwise have its successors' jobs evicted.
         """
+        if len(packed) > MAX_JOB_BYTES:
+            raise ValueError(f"a job of {len(packed)} bytes")
         try:
             sent = decode(packed, _SentJob)
             if sent.id != job:
@@ -224,7 +179,6 @@ class RecordedJob:
                 workers=sent.workers,
                 report=sent.report,
                 idempotency_keys=sent.asked[:MAX_IDEMPOTENCY_KEYS],
-                breaks=sent.breaks,
                 offer=sent.weights,
                 listed=listed,
                 listed_by=listed_by,
@@ -240,128 +194,3 @@ class RecordedJob:
             return cls(record, recorded)
         except (KeyError, TypeError, AttributeError, IndexError, OverflowError) as error:
             raise ValueError(f"not the record of a job: {error!r}") from None
-
-
-@dataclass
-class _Sent:
-    """What a successor has of one request."""
-
-    stream: RecordedStream
-    #: How many of its tokens; infinite if it is to get none.
-    tokens: float
-    ring: str = ""
-
-
-class SuccessorCursor:
-    """Tracks how much of a job's record one successor has been sent."""
-
-    def __init__(self) -> None:
-        self._job = b""
-        self._sent: dict[str, _Sent] = {}
-
-    def delta(
-        self, job: bytes, streams: Iterable[RecordedStream], rings: Mapping[str, str] = MappingProxyType({})
-    ) -> peer_pb2.JobRecord | None:
-        """The changes to the job (`pack_job`) and its requests since the last call; None if there are none.
-
-        `rings` has the id of the ring that runs each request.
-        """
-        record = peer_pb2.JobRecord(job=b"" if job == self._job else job)
-        self._job = job
-        live = {stream.message.request: stream for stream in streams if not stream.over and self._fits(stream)}
-        # A client may ask again under the id of a request that has just ended. That is a new request.
-        for request in [request for request, sent in self._sent.items() if live.get(request) is not sent.stream]:
-            del self._sent[request]
-            record.over.append(request)
-        new_bytes = 0
-        for request, stream in live.items():
-            if is_new := request not in self._sent:
-                if len(self._sent) >= MAX_REQUESTS or new_bytes >= DELTA_BYTES:
-                    continue
-                packed = stream.message.SerializeToString()
-                new_bytes += len(packed)
-                record.requests.add(id=request, user=stream.user, request=packed)
-                self._sent[request] = _Sent(stream, math.inf if _is_scored(stream) else 0)
-            sent = self._sent[request]
-            if len(stream.tokens) > sent.tokens:
-                entry = record.requests[-1] if is_new else record.requests.add(id=request)
-                entry.tokens[:] = stream.tokens[int(sent.tokens) :]
-                sent.tokens = len(stream.tokens)
-            if (ring := rings.get(request, "")) and ring != sent.ring:
-                sent.ring = record.requests.add(id=request).ring = ring
-        return record if record.ByteSize() else None
-
-    def has_sent(self, stream: RecordedStream) -> bool:
-        """Whether the successor has this request."""
-        return (sent := self._sent.get(stream.message.request)) is not None and sent.stream is stream
-
-    def _fits(self, stream: RecordedStream) -> bool:
-        """Whether a request fits into the record. One that was sent is not measured again: that serialises it."""
-        if len(stream.tokens) > MAX_TOKENS:
-            return False
-        return self.has_sent(stream) or stream.message.ByteSize() <= MAX_REQUEST_BYTES
-
-
-def _is_scored(stream: RecordedStream) -> bool:
-    """Whether a request asks for log probabilities.
-
-    A successor recomputes such a request's answer, because log probabilities are not replicated.
-    """
-    sampling = SamplingParams.unpack(stream.message.sampling)
-    return max(sampling.logprobs, sampling.prompt_logprobs) >= 0
-
-
-@dataclass
-class RecordedRequest:
-    """A successor's copy of a running request, with the tokens that the job's owner had generated for it."""
-
-    user: str
-    message: mesh_pb2.GenerateRequest
-    tokens: list[int] = field(default_factory=list)
-    #: The id of the ring that ran it; empty if the owner has not told.
-    ring: str = ""
-
-
-class RecordCopy:
-    """A successor's copy of one job's replicated state: the job itself and its running requests."""
-
-    def __init__(self) -> None:
-        self.job = b""
-        #: The latest prefixes that the job's rings have cached, so that a chat's next turn finds its ring.
-        self.prefixes: deque[peer_pb2.CachedPrefix] = deque(maxlen=MAX_HASHES)
-        self._requests: dict[str, RecordedRequest] = {}
-
-    def apply(self, delta: peer_pb2.JobRecord) -> None:
-        """Apply a delta from the owner. Raises ValueError if it is malformed or exceeds the limits."""
-        if len(delta.job) > MAX_JOB_BYTES:
-            raise ValueError(f"a job of {len(delta.job)} bytes")
-        self.job = delta.job or self.job
-        self.prefixes.extend(
-            peer_pb2.CachedPrefix(
-                user=each.user[:MAX_USER_CHARACTERS], prefix=each.prefix[:HASH_BYTES], ring=each.ring[:NAME_CHARACTERS]
-            )
-            for each in delta.prefixes[:MAX_SENT]
-        )
-        for request in delta.over:
-            self._requests.pop(request, None)
-        for entry in delta.requests:
-            recorded = self._requests.get(entry.id)
-            if recorded is None:
-                if len(self._requests) >= MAX_REQUESTS or len(entry.request) > MAX_REQUEST_BYTES:
-                    raise ValueError("more requests, or longer ones, than a record has")
-                try:
-                    message = mesh_pb2.GenerateRequest.FromString(entry.request)
-                except DecodeError as error:
-                    raise ValueError(f"no request: {error}") from None
-                recorded = self._requests[entry.id] = RecordedRequest(entry.user, message)
-            if len(recorded.tokens) + len(entry.tokens) > 2 * MAX_TOKENS:
-                raise ValueError("more tokens than a record has")
-            recorded.tokens += entry.tokens
-            recorded.ring = entry.ring[:NAME_CHARACTERS] or recorded.ring
-
-    def requests(self) -> Iterator[RecordedRequest]:
-        """Yield the running requests, each with `message.received` advanced to the tokens that the owner had."""
-        for recorded in self._requests.values():
-            if len(recorded.tokens) > len(recorded.message.received):
-                recorded.message.received[:] = recorded.tokens
-            yield recorded

@@ -14,7 +14,7 @@ from mesh.daemon.jobs.peers import ClusterView, unheard
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.succession.order import successors
-from mesh.daemon.owner.succession.record import SuccessorCursor, pack_job
+from mesh.daemon.owner.succession.record import pack_job
 from mesh.daemon.owner.workload import Workload
 from mesh.errors import JobNotFound, MeshError, NotAllowed
 from mesh.wire.v1 import peer_pb2
@@ -22,8 +22,7 @@ from topology.placement import is_confined, to_leave
 
 logger = logging.getLogger(__name__)
 
-#: Changes are batched for this long. So a successor's record is a few tokens behind, but the client has most of those
-#: tokens and sends them when it resumes.
+#: Changes are batched for this long.
 BATCH_S: Final = 0.2
 #: The interval of empty heartbeat records, because a connection to a dead machine looks open for a long time.
 HEARTBEAT_S: Final = 1.0
@@ -117,14 +116,11 @@ class JobReplicator:
     async def stream_record(self, request: peer_pb2.FollowRequest, site: str, send: Send) -> None:
         """Stream a job's state to the successor `site`: first in full, then each change, until the job has ended.
 
-        Only a site that computes for the job gets its requests. Any other resumes them when their clients, or the peers
-        that those have asked, send them again.
-
         Raises JobNotFound, and NotAllowed if `site` is not, or is no longer, one of the job's successors.
         """
         coordinator = self._registry.get(request.job)
-        job, cursor = coordinator.job, SuccessorCursor()
-        if job.ownership.dormant:  # a successor that still has the record has the workers and the requests, too
+        job = coordinator.job
+        if job.ownership.dormant:  # a successor that still has the record has the workers, too
             raise JobNotFound(f"{job.owner} has started again, and does not serve job {job.id} yet")
         changes = _AutoResetEvent()
         weights, is_hashing = b"", request.wants_weights and site in job.successors.sites
@@ -144,24 +140,16 @@ class JobReplicator:
             nursery.start_soon(_forward_changes, job, changes)
             if is_hashing:
                 nursery.start_soon(offer)  # it may take an hour, and the record is the owner's sign of life
-            with self._registry.requests.listening(job.id, changes.set), _tracking_sync(job, site) as mark_synced:
+            with _tracking_sync(job, site) as mark_synced:
                 fingerprint: tuple[object, ...] = ()
-                packed, version = b"", 0
+                packed = sent = b""
                 while site in job.successors.sites and not job.ended and job.id in self._registry:
                     counter = job.counter
                     is_ready = not (request.preparing or is_hashing or has_no_offer)
                     if fingerprint != (fingerprint := (*_fingerprint(coordinator), weights)):
                         packed = self._packed(coordinator, weights)
-                    computes = site in job.serving_sites
-                    streams = self._registry.requests.resumable(job.id) if computes or site in job.sites else []
-                    if not computes:  # between two epochs it keeps the requests that it has, and gets no others
-                        streams = list(filter(cursor.has_sent, streams))
-                    delta = cursor.delta(packed, streams, coordinator.requests.rings_of_requests())
-                    delta = delta or peer_pb2.JobRecord()
-                    if computes:  # a guessed text can be checked against their hashes
-                        prefixes, version = coordinator.requests.prefixes_since(version)
-                        delta.prefixes.extend(prefixes)
-                    await send(delta)
+                    news, sent = b"" if packed == sent else packed, packed
+                    await send(peer_pb2.JobRecord(job=news, in_flight=coordinator.requests.in_flight()))
                     if packed and is_ready:
                         mark_synced(counter)
                     elif packed and not has_no_offer:
@@ -192,7 +180,7 @@ def _fingerprint(coordinator: Workload) -> tuple[object, ...]:
     job, rights = coordinator.job, coordinator.job.rights
     submissions = frozenset(rights.submissions.items()), frozenset(rights.foreground.items())
     names, dials = tuple(job.names), frozenset(job.dials.items())
-    granted, breaks = frozenset(rights.granted), frozenset(job.breaks.items())
+    granted = frozenset(rights.granted)
     keys = job.ownership.term, job.idempotency_keys, job.keep_alive_s, job.is_unloaded
     rings = [
         (
@@ -205,7 +193,7 @@ def _fingerprint(coordinator: Workload) -> tuple[object, ...]:
         for ring in job.rings
     ]
     plan = rings, job.crashes.fallbacks
-    return (job.counter, plan, job.successors.sites, names, dials, granted, submissions, keys, breaks)
+    return (job.counter, plan, job.successors.sites, names, dials, granted, submissions, keys)
 
 
 @contextmanager

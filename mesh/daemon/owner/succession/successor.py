@@ -28,16 +28,15 @@ import trio
 
 from mesh.common.concurrency import first_of
 from mesh.daemon.jobs.appointments import MAX_APPOINTMENTS, shortened
+from mesh.daemon.jobs.helpers import Helpers
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import ClusterView, hosts_of
 from mesh.daemon.jobs.published import Elsewhere, PublishedJob
-from mesh.daemon.jobs.rights import User
 from mesh.daemon.jobs.terms import Term, raised
-from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.registry import Registry, Takeover
 from mesh.daemon.owner.succession.claims import FINISHED, Claim, Orphans, claim_of, own_claim
-from mesh.daemon.owner.succession.record import RecordCopy, RecordedJob
+from mesh.daemon.owner.succession.record import RecordedJob
 from mesh.daemon.owner.succession.verdict import SuccessionVerdict, judge
 from mesh.errors import JobFailed, JobNotFound, MeshError, ModelMissing, NotAllowed, PeerUnreachable, RequestError
 from mesh.identity.errors import says_revoked
@@ -76,8 +75,6 @@ REFRESHED_S: Final = 2.0
 UNCONTESTED_S: Final = 30.0
 #: How many sites a successor pings to learn whether it is cut off.
 WITNESSES: Final = 8
-#: How long the requests of a lost owner wait for their clients, who have to find the successor.
-CLIENTS_S: Final = 15.0
 
 #: Finds a job's model at this site: `mesh.daemon.host.weights.weights.SiteWeights.adopt`.
 Adopt = Callable[[str, ModelInfo, bytes], Awaitable[ModelInfo]]
@@ -286,7 +283,7 @@ class Successor:
         own = self._registry.get(job).job
         if not own.withdrawn and (own.ended or own_claim(own) < claim_of(rival, entry)):
             logger.warning("job %s: %s has taken it over", job, rival)
-            self._registry.give_up(job, rival)
+            self._registry.give_up(job)
 
     def lost(self, site: str) -> None:
         """Stop reading job records from a site that is dead or has restarted, even if the connections look open."""
@@ -328,15 +325,14 @@ class Successor:
 
         Returns True if the job needs no successor now, and False if the owner may be lost.
         """
-        record = RecordCopy()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._prepare, followed)
             nursery.start_soon(self._keep_connections_warm, followed)
-            over = await self._read(followed, record)
+            over = await self._read(followed)
             nursery.cancel_scope.cancel()
         return over
 
-    async def _read(self, followed: _FollowedJob, record: RecordCopy) -> bool:
+    async def _read(self, followed: _FollowedJob) -> bool:
         request = peer_pb2.FollowRequest(
             job=followed.id, wants_weights=followed.wants_weights, preparing=followed.is_preparing
         )
@@ -356,14 +352,13 @@ class Successor:
                         followed.is_handed_over = True
                         return False
                     self._unmark_orphan(followed)
-                    record.apply(delta)
                     if delta.job:
-                        followed.job = RecordedJob.read(record.job, followed.id, self._site)
+                        followed.job = RecordedJob.read(delta.job, followed.id, self._site)
                         followed.record_received.set()
                         if followed.job.record.offer:
                             followed.offer = followed.job.record.offer
                             followed.offer_received.set()
-                    followed.record = record
+                    followed.in_flight = delta.in_flight
         except NotAllowed:
             return True
         except JobNotFound:
@@ -569,7 +564,7 @@ class Successor:
         return nursery.cancel_scope.cancel_called
 
     def _take_over(self, followed: _FollowedJob, info: ModelInfo | None, *, provisional: bool) -> None:
-        """Become the job's owner, and resume its recorded requests."""
+        """Become the job's owner."""
         assert followed.job is not None
         record, now = followed.job.record, trio.current_time()
         record = replace(record, offer=followed.offer, appointments=shortened(record.appointments, self._site))
@@ -584,18 +579,10 @@ class Successor:
             assert info is not None, "a job that serves has a model"
             return info
 
-        rings = {request.message.request: request.ring for request in followed.record.requests() if request.ring}
-        takeover = Takeover(followed.owner, now - followed.received_at, provisional, rings, followed.record.prefixes)
+        takeover = Takeover(followed.owner, now - followed.received_at, provisional, followed.in_flight)
         job = self._registry.resume(record, found, takeover)
         obeyed = filter(None, (self._view.terms(site).get(job.id) for site in self._view.members()))
         job.ownership.term = raised(Term(record.term + 1, self._site), obeyed)
-        for request in followed.record.requests():
-            try:
-                stream = self._registry.requests.begin(User(request.user, administrator=True), request.message)
-            except MeshError as error:
-                logger.warning("request %s: %s", request.message.request, error)
-            else:
-                stream.wait_for_client(CLIENTS_S)
         how = "hands it over" if followed.is_handed_over else "is lost"
         logger.warning("job %s: %s %s, and %s takes it over", job.id, followed.owner, how, self._site)
 
@@ -660,7 +647,7 @@ class _FollowedJob:
         self.owner = owner
         #: Cancels the present subscription to the record.
         self.scope = trio.CancelScope()
-        self.record = RecordCopy()
+        self.in_flight: Sequence[peer_pb2.InFlight] = ()
         self.job: RecordedJob | None = None
         self.info: ModelInfo | None = None
         self.wants_weights = False

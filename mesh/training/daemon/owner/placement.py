@@ -32,7 +32,7 @@ ONE_SITE: Final = (
 
 
 class Planner(Protocol):
-    """Runs `topology.partition` outside the daemon's loop: `mesh.daemon.owner.helpers.Helpers.plan`."""
+    """Runs `topology.partition` outside the daemon's loop: `mesh.daemon.jobs.helpers.Helpers.plan`."""
 
     async def __call__(
         self,

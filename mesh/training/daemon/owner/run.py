@@ -25,7 +25,7 @@ from mesh.daemon.jobs.peers import ClusterView, unheard
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.deployment.outcomes import ShardFailed
 from mesh.daemon.owner.deployment.routes import Pair
-from mesh.daemon.owner.requests.router import NoRequests
+from mesh.daemon.owner.requests.no_requests import NoRequests
 from mesh.daemon.owner.ring_state import wire_epoch
 from mesh.daemon.owner.workload import FREED_S, Workload
 from mesh.daemon.owner.workload_job import WorkloadJob

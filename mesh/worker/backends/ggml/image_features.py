@@ -50,7 +50,7 @@ class ImageFeatures:
                         raise RequestError(f"an image of the prompt: {error}") from None
                     rows = [end - start for start, end in zip(image.tiles, image.tile_ends, strict=False)]
                     if list(map(len, tiles)) != rows:
-                        raise RequestError("this site's llama.cpp cuts an image otherwise than that of the job's owner")
+                        raise RequestError("this site's llama.cpp cuts an image otherwise than the request's server")
                     self._tiles[part.seq_id, image.end] = tiles
 
     def of(self, tile: TileRows) -> np.ndarray:

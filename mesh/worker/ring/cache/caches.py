@@ -1,7 +1,7 @@
 """Tracks what a shard caches of each sequence, so that the next epoch can resume from there. Pure.
 
 Drafted positions may hold wrong tokens. Later steps reveal which: they start after the last accepted token, or carry
-the number of confirmed positions. Until then the draft tokens are recorded, so that the job's owner can compare them
+the number of confirmed positions. Until then the draft tokens are recorded, so that the ring's server can compare them
 with the actual output.
 """
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median
-from typing import Any, Final
+from typing import Annotated, Any, Final
+
+from msgspec import Meta
 
 from topology import Plan
 from topology.cost.computing import PREFILL_TOKENS
@@ -22,19 +23,21 @@ _PREFILLS: Final = 5
 #: The prefix of the sentence in a plan's reasons that gives the measured figures.
 MEASURED: Final = "measured while it served: "
 
+_Sum = Annotated[float, Meta(ge=0, le=1e18)]
+
 
 @dataclass(slots=True)
 class _Sums:
     """Sums over passes, in which older ones fade."""
 
-    passes: float = 0.0
-    seconds: float = 0.0
-    tokens: float = 0.0
-    drafts: float = 0.0
-    accepted: float = 0.0
+    passes: _Sum = 0.0
+    seconds: _Sum = 0.0
+    tokens: _Sum = 0.0
+    drafts: _Sum = 0.0
+    accepted: _Sum = 0.0
     #: Compute seconds by stage, and seconds in collectives.
-    stages_s: list[float] = field(default_factory=list)
-    collectives_s: list[float] = field(default_factory=list)
+    stages_s: list[_Sum] = field(default_factory=list)
+    collectives_s: list[_Sum] = field(default_factory=list)
 
     def fade(self, kept: float) -> None:
         self.passes, self.seconds, self.tokens = kept * self.passes, kept * self.seconds, kept * self.tokens
@@ -55,16 +58,25 @@ def _added(sums: list[float], values: list[float]) -> list[float]:
     return [a + b for a, b in zip(sums, values, strict=True)] if sums else values
 
 
+@dataclass
 class PassLog:
-    """The recent passes of one epoch's ring of so many `stages`."""
+    """The recent passes of one epoch's ring of so many `stages`. Its server sends it to the job's owner."""
 
-    def __init__(self, stages: int) -> None:
-        self._stages = stages
-        #: The passes of requests that may draft, and the passes of one row that had the ring to themselves.
-        self._drafted, self._plain = _Sums(), _Sums()
-        self._prefills: deque[tuple[int, float]] = deque(maxlen=_PREFILLS)
-        self._seen_s = 0.0
-        self._was_plain = False
+    stages: int
+    #: The passes of requests that may draft, and the passes of one row that had the ring to themselves.
+    drafted: _Sums = field(default_factory=_Sums)
+    plain: _Sums = field(default_factory=_Sums)
+    #: The tokens and the seconds of the last prompts.
+    prefills: Annotated[list[tuple[Annotated[int, Meta(ge=1)], _Sum]], Meta(max_length=_PREFILLS)] = field(
+        default_factory=list
+    )
+    seen_s: _Sum = 0.0
+    was_plain: bool = False
+
+    def __post_init__(self) -> None:
+        for sums in (self.drafted, self.plain):
+            if {len(sums.stages_s), len(sums.collectives_s)} != {self.stages if sums.stages_s or sums.passes else 0}:
+                raise ValueError("the sums are of another number of stages")
 
     def add(self, gap_s: float, tokens: int, timings: Mapping[str, Any], *, may_draft: bool) -> None:
         """Record `tokens` of the only running request, which came `gap_s` after the last.
@@ -72,23 +84,23 @@ class PassLog:
         `timings` is what `Timeline.add` returned for them: empty for a further token of the same pass.
         """
         stages = timings.get("stages", ())
-        if len(stages) != self._stages:
+        if len(stages) != self.stages:
             if may_draft:
-                self._drafted.seconds += gap_s
-                self._drafted.tokens += tokens
+                self.drafted.seconds += gap_s
+                self.drafted.tokens += tokens
             return
-        self._seen_s += gap_s
-        for sums in (self._drafted, self._plain):
+        self.seen_s += gap_s
+        for sums in (self.drafted, self.plain):
             sums.fade(math.exp(-gap_s / MEMORY_S))
         drafts = max(0, timings.get("drafted", 0))
         if may_draft:
-            self._drafted.add(gap_s, tokens, drafts, stages)
-            self._drafted.accepted += max(0, timings.get("accepted", 0))
+            self.drafted.add(gap_s, tokens, drafts, stages)
+            self.drafted.accepted += max(0, timings.get("accepted", 0))
         # A step that followed drafts may have been under way before their result. So may one with accepted tokens.
         is_plain = not drafts and not timings.get("accepted", 0)
-        if is_plain and self._was_plain:
-            self._plain.add(gap_s, tokens, 0, stages)
-        self._was_plain = is_plain
+        if is_plain and self.was_plain:
+            self.plain.add(gap_s, tokens, 0, stages)
+        self.was_plain = is_plain
 
     def add_prefill(self, tokens: int, seconds: float) -> None:
         """Record the time to the first token of the only running request, whose prompt had `tokens` not in the cache.
@@ -96,15 +108,15 @@ class PassLog:
         Only prompts of about `PREFILL_TOKENS` count, which is what plans predict.
         """
         if PREFILL_TOKENS / 2 <= tokens <= 2 * PREFILL_TOKENS:
-            self._prefills.append((tokens, seconds))
+            self.prefills = [*self.prefills, (tokens, max(0.0, seconds))][-_PREFILLS:]
 
     def _counts(self, sums: _Sums) -> bool:
-        return self._seen_s >= MIN_S and sums.passes >= MIN_PASSES and sums.seconds > 0
+        return self.seen_s >= MIN_S and sums.passes >= MIN_PASSES and sums.seconds > 0
 
     @property
     def steps(self) -> list[StageStep]:
         """The mean step of each stage; empty until enough passes were seen."""
-        sums = next((each for each in (self._plain, self._drafted) if self._counts(each)), None)
+        sums = next((each for each in (self.plain, self.drafted) if self._counts(each)), None)
         if sums is None:
             return []
         stages = zip(sums.stages_s, sums.collectives_s, strict=True)
@@ -113,13 +125,13 @@ class PassLog:
     @property
     def accepted_share(self) -> float | None:
         """The share of the tokens that were accepted drafts; None until enough passes were seen."""
-        sums = self._drafted
+        sums = self.drafted
         return min(1.0, sums.accepted / max(sums.tokens, 1.0)) if self._counts(sums) else None
 
     def applied(self, plan: Plan) -> Plan:
         """The plan with the measured figures in place of the predicted ones, as far as they are known."""
         has_drafts = plan.model.has_drafter
-        predicted, plain, drafted, lines = plan.predicted, self._plain, self._drafted, []
+        predicted, plain, drafted, lines = plan.predicted, self.plain, self.drafted, []
         if self._counts(plain):
             token_ms = 1e3 * plain.seconds / plain.passes
             compute_ms = min(1e3 * sum(plain.stages_s) / plain.passes, token_ms)
@@ -138,9 +150,9 @@ class PassLog:
             tokens = drafted.tokens / max(drafted.tokens - drafted.accepted, 1.0)
             predicted = replace(predicted, drafted_tokens_per_s=rate, tokens_per_turn=tokens)
             lines.append(f"{rate:.3g} tokens/s for one stream with drafts")
-        if self._prefills:
+        if self.prefills:
             links_ms = predicted.network_ms  # they do not grow with the prompt
-            scaled = (max(1e3 * s - links_ms, 0.0) * PREFILL_TOKENS / tokens for tokens, s in self._prefills)
+            scaled = (max(1e3 * s - links_ms, 0.0) * PREFILL_TOKENS / tokens for tokens, s in self.prefills)
             predicted = replace(predicted, first_token_ms=links_ms + median(scaled))
             lines.append(f"the first token after {predicted.first_token_ms:.0f} ms")
         if not lines:

@@ -7,7 +7,9 @@ in another order differ in their last bits, which occasionally changes a token.
 from __future__ import annotations
 
 from itertools import groupby
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
+
+from msgspec import Meta
 
 from topology.plan import Plan, Stage
 
@@ -15,44 +17,51 @@ from topology.plan import Plan, Stage
 _STEADY = frozenset({"float32", "float64", "jax float32"})
 
 
-def difference(former: Plan, plan: Plan) -> str:
-    """Explain why results may differ in their last bits if a request moves from `former` to `plan`; else empty."""
-    before, after = _classes(former), _classes(plan)
+class _Class(NamedTuple):
+    """What determines a layer's exact floating-point results: its weight format, device kinds, and sharding."""
+
+    held: str
+    kinds: str
+    cuts: tuple[str, ...]
+
+
+class Numerics(NamedTuple):
+    """What determines a plan's exact results: the number of layers and the class of each stage, and the `_codes`."""
+
+    stages: Annotated[list[tuple[Annotated[int, Meta(ge=0, le=1024)], _Class]], Meta(max_length=1024)]
+    codes: list[tuple[int, str]]
+
+
+def numerics(plan: Plan) -> Numerics:
+    """Describe a plan for `difference`."""
+    return Numerics([(each.end - each.start, _class(each, plan.model.dtype)) for each in plan.stages], _codes(plan))
+
+
+def difference(former: Numerics, present: Numerics) -> str:
+    """Explain why results may differ in their last bits if a request moves between two plans; else empty."""
+    before, after = ([kind for layers, kind in each.stages for _ in range(layers)] for each in (former, present))
     changed = [layer for layer in range(min(len(before), len(after))) if before[layer] != after[layer]]
     for _, run in groupby(enumerate(changed), key=lambda pair: pair[1] - pair[0]):
         layers = [layer for _, layer in run]
         one, other = before[layers[0]], after[layers[0]]
         now, then = _named(other, one), _named(one, other)
         return f"layers {layers[0]}-{layers[-1]} are computed in {now} now, and were in {then}"
-    if _codes(former) != _codes(plan):
+    if former.codes != present.codes:
         return "hidden states travel in lossy codes between other layers now"
     narrow = sorted({each.held for each in after} - _STEADY)
     return f"caches were computed again in {narrow[0]}, in steps of other sizes" if narrow else ""
 
 
-class _Class(NamedTuple):
-    """What determines a layer's exact floating-point results: its weight format, device kinds, and sharding."""
-
-    held: str
-    kinds: str
-    cuts: tuple[object, ...]
-
-
-def _classes(plan: Plan) -> list[_Class]:
-    """List, for each layer of a plan, the weight format, device kinds and sharding that determine its exact results."""
-    return [_class(stage, plan.model.dtype) for stage in plan.stages for _ in range(stage.start, stage.end)]
-
-
 def _class(stage: Stage, dtype: str) -> _Class:
     held = "+".join(dict.fromkeys(shard.held or dtype for shard in stage.shards))
     kinds = "+".join(dict.fromkeys(shard.kind for shard in stage.shards))
-    cuts = tuple((shard.kv_heads, shard.columns, shard.heads, shard.group_size) for shard in stage.shards)
+    cuts = tuple(f"{shard.kv_heads} {shard.columns} {shard.heads} {shard.group_size}" for shard in stage.shards)
     return _Class(held, kinds, cuts)
 
 
-def _codes(plan: Plan) -> dict[int, str]:
+def _codes(plan: Plan) -> list[tuple[int, str]]:
     """The quantisation of hidden states between stages, by the index of the layer that receives them."""
-    return {stage.end: stage.code for stage in plan.stages[:-1] if stage.code}
+    return [(stage.end, stage.code) for stage in plan.stages[:-1] if stage.code]
 
 
 def _named(layer: _Class, other: _Class) -> str:

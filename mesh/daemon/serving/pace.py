@@ -7,7 +7,11 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import fmean, median
-from typing import Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
+
+from msgspec import Meta
+
+from mesh.daemon.serving.timeline import Seconds
 
 #: A window spans at least so many seconds, idle ones included. It has so many tokens, or has waited for them for
 #: `_LONGEST_S`.
@@ -22,14 +26,16 @@ FRESH_S: Final = 600.0
 #: The standard error of the median of n normal samples is their median absolute deviation, times this, over sqrt(n).
 _DEVIATION_TO_ERROR: Final = 1.48 * 1.25
 
+_Positive = Annotated[float, Meta(gt=0, le=1e9)]
+
 
 class Pace(NamedTuple):
     """The seconds between a stream's tokens while so many `streams` ran, and their relative standard error."""
 
-    token_s: float
-    streams: float
-    noise: float
-    windows: int = WINDOWS
+    token_s: _Positive
+    streams: _Positive
+    noise: Annotated[float, Meta(ge=0, le=1e18)]
+    windows: Annotated[int, Meta(ge=1, le=WINDOWS)] = WINDOWS
 
     def lag_behind(self, other: Pace) -> float:
         """How many times as long as at the `other` pace a token takes, beyond what further streams can explain."""
@@ -41,16 +47,23 @@ class MeanPass(NamedTuple):
 
     at_s: float
     #: The most rows of the job that a frame carried or had ahead of it.
-    rows: float
+    rows: Annotated[float, Meta(ge=0, le=1e18)]
     #: By stage: the seconds of rank 0's computing, of its collectives, and on the link to the next stage.
-    compute_s: Sequence[float]
-    collectives_s: Sequence[float]
-    links_s: Sequence[float]
+    compute_s: Sequence[Seconds]
+    collectives_s: Sequence[Seconds]
+    links_s: Sequence[Seconds]
 
     @property
     def seconds(self) -> float:
         """The time of the pass without its waits for a busy stage."""
         return sum(self.compute_s) + sum(self.collectives_s) + sum(self.links_s)
+
+
+class PaceFigures(NamedTuple):
+    """What a ring's `PaceLog` says after a new window: its `pace` and its `last_pass`."""
+
+    pace: Pace | None
+    last_pass: MeanPass | None
 
 
 @dataclass(slots=True)
@@ -68,13 +81,13 @@ class PaceLog:
     """The last windows of a ring's decoding."""
 
     def __init__(self) -> None:
-        #: The latest pace, however old, and also from before a `restart`. None if there has never been one.
-        self.last_pace: Pace | None = None
+        self._pace: Pace | None = None
         #: The mean pass of the latest window.
         self.last_pass: MeanPass | None = None
         self._windows: deque[_Window] = deque(maxlen=WINDOWS)
         self._open = _Window()
-        self._closed_s = -math.inf
+        #: When the latest window ended.
+        self.closed_s = -math.inf
 
     def restart(self) -> None:
         """Drop the windows, because the ring or the speed of its devices has changed."""
@@ -84,7 +97,7 @@ class PaceLog:
 
     def pace(self, now: float) -> Pace | None:
         """The present pace; None if the ring has had too few tokens, or none for long."""
-        return self.last_pace if len(self._windows) >= MIN_WINDOWS and now < self._closed_s + FRESH_S else None
+        return self._pace if len(self._windows) >= MIN_WINDOWS and now < self.closed_s + FRESH_S else None
 
     def add(
         self, now: float, gap_s: float, timings: Mapping[str, Any], *, tokens: int, streams: int, prompt_rows: int = 0
@@ -110,9 +123,9 @@ class PaceLog:
         window.passes.clear()
         self._windows.append(window)
         self._open = _Window()
-        self._closed_s = now
+        self.closed_s = now
         if len(self._windows) >= MIN_WINDOWS:
-            self.last_pace = _pace(self._windows)
+            self._pace = _pace(self._windows)
 
 
 def _mean_pass(window: _Window, now: float) -> MeanPass:

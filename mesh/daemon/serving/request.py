@@ -1,4 +1,4 @@
-"""One request at its job's owner: its prompt, its results so far, and their conversion to events for the client.
+"""One request at a server: its prompt, its results so far, and their conversion to events for the client.
 
 A request survives its plan. After a loss it resumes under the new epoch with its prompt and its tokens. The random
 number of token i depends only on (seed, i), so the text continues as if nothing had happened.
@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from mesh.common.codec import decode
-from mesh.daemon.owner.helpers import TextStream
-from mesh.daemon.owner.numeric_class import difference
-from mesh.daemon.owner.requests.timeline import Timeline
+from mesh.daemon.jobs.helpers import TextStream
+from mesh.daemon.serving.numeric_class import Numerics, difference
+from mesh.daemon.serving.timeline import Timeline
 from mesh.errors import RequestError
 from mesh.models.text.markup import OwnMarks
 from mesh.models.text.reasoning import ReasoningParser, ThinkTags
@@ -41,7 +41,7 @@ MAX_STOP_TOKENS = 256
 #: Why a token is the last one, as workers report it; empty if it is not.
 FINISH_REASONS = ("", "stop", "length")
 
-#: A callback that queues a request's events for its client. It never blocks: see `mesh.daemon.owner.requests.streams`.
+#: A callback that queues a request's events for its client. It never blocks: see `mesh.daemon.serving.streams`.
 EventSink = Callable[[mesh_pb2.GenerateEvent], None]
 
 
@@ -61,7 +61,7 @@ def check_options(message: mesh_pb2.GenerateRequest) -> None:
 
 
 def request_name(job: str, request_id: str) -> str:
-    """The name by which workers and successors know a request. Every owner of the job derives the same name."""
+    """The name by which workers know a request. Every server of the job derives the same name."""
     return f"{job}.{request_id}"
 
 
@@ -88,9 +88,7 @@ def _placed(image: PromptImage, file: bytes) -> peer_pb2.PlacedImage:
 
 
 class Request(ABC):
-    """The owner's state of one sequence. Workers' events go into `accept`, and the client's events come from
-    `drain`.
-    """
+    """A server's state of one sequence. Workers' events go into `accept`, and the client's come from `drain`."""
 
     def __init__(self, name: str, message: mesh_pb2.GenerateRequest, prompt: TokenisedPrompt, caller: str) -> None:
         self.name = name
@@ -103,6 +101,8 @@ class Request(ABC):
         self.adapters: list[tuple[str, float]] = []
         self.caller = caller
         self.user = _tenant(caller, message.user)
+        #: The id of the ring that has last admitted it.
+        self.ring = message.attempt.ring
         #: The tokens generated so far.
         self.tokens: list[int] = []
         self.finish_reason = ""
@@ -122,6 +122,8 @@ class Request(ABC):
         self.started_with: int | None = None
         #: Why its results may differ in their last bits from those of an undisturbed run; empty if they do not.
         self.inexact = ""
+        #: The context for which its prompt was tokenised. A chat may have lost turns for that.
+        self.tokenised_for = 0
         #: The context that it was admitted with, where the job's may change; else 0.
         self.context = 0
         #: Grows the job's context for an answer that has so many tokens, and returns the context. None if it is fixed.
@@ -131,14 +133,9 @@ class Request(ABC):
         self._longest = message.max_tokens
         self._sampling = prompt["sampling"]
         self._stop_tokens: frozenset[int] = frozenset()
-        self._plan: Plan | None = None
+        #: Those of the ring on which it last started.
+        self.numerics: Numerics | None = None
         self._arrived = trio.Event()
-
-    @property
-    def lengths(self) -> dict[str, int]:
-        """The tokens of its prompt, those of them that were cached, and those of its answer so far."""
-        cached_tokens = self.timeline.counted["cached"]
-        return {"prompt_tokens": len(self.prompt), "cached_tokens": cached_tokens, "answer_tokens": len(self.tokens)}
 
     @abstractmethod
     def first_event(self) -> mesh_pb2.GenerateEvent:
@@ -207,11 +204,11 @@ class Request(ABC):
             images=map(_placed, self.images, files, strict=False),
         )
 
-    def start_on(self, plan: Plan) -> None:
+    def start_on(self, plan: Plan, numerics: Numerics) -> None:
         """Record that the request starts, or resumes, on the ring of this plan."""
-        if self.tokens and self._plan is not None:
-            self.inexact = self.inexact or difference(self._plan, plan)
-        self._plan = plan
+        if self.tokens and self.numerics is not None:
+            self.inexact = self.inexact or difference(self.numerics, numerics)
+        self.numerics = numerics
         self.started_with = len(self.tokens)
         self.timeline.ring = [stage.rank0.key for stage in plan.stages]
         self.progress_at = trio.current_time()
@@ -232,14 +229,13 @@ class Request(ABC):
         self._arrived.set()
         return True
 
-    async def wait(self) -> None:
-        """Wait until a result is pending, or `wake` was called. The caller sets the timeout."""
-        if not self.pending:
-            self._arrived = trio.Event()
-            await self._arrived.wait()
+    async def woken(self) -> None:
+        """Wait until a result arrives, or `wake` is called. The caller sets the timeout."""
+        self._arrived = trio.Event()
+        await self._arrived.wait()
 
     def wake(self) -> None:
-        """Wake the task that is blocked in `wait`, because the job has changed its state."""
+        """Wake the task that is blocked in `woken`, because the job has changed its state."""
         self._arrived.set()
 
     def fail(self, error: RequestError) -> None:
@@ -259,7 +255,7 @@ class Request(ABC):
     def _timings(self) -> dict[str, Any]:
         """The request's timings for its client, with its number of `recoveries` and whether its results are `exact`."""
         exact = {"exact": not self.inexact, **({"inexact": self.inexact} if self.inexact else {})}
-        return {**self.timeline.summary(len(self.tokens)), "recoveries": self.recoveries, **exact}
+        return {**self.timeline.summary(len(self.tokens)), "ring": self.ring, "recoveries": self.recoveries, **exact}
 
 
 class TextRequest(Request):
@@ -307,7 +303,7 @@ class TextRequest(Request):
         return accepted
 
     def resume(self, context: int) -> None:
-        """Restore the tokens that the client or a former owner already had, to continue after them. Raises
+        """Restore the tokens that the client or the entry peer already has, to continue after them. Raises
         RequestError.
         """
         received, max_tokens = self.message.received, self.message.max_tokens

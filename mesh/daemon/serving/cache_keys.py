@@ -18,8 +18,8 @@ import trio
 from mesh.daemon.host.weights.contents import WeightsOffer
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.rights import LOCAL
-from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.owner.requests.request import Request
+from mesh.daemon.serving.request import Request
+from mesh.daemon.serving.state import ServedJob
 from mesh.errors import MeshError, RequestError
 from mesh.protocol.disk_tier import MIN_DISK_TOKENS, MODEL_BYTES, QUICK_HASH_BYTES, derive
 from topology import Plan
@@ -33,7 +33,7 @@ HASH_WAIT_S: Final = 30.0
 class CacheKeys:
     """Derives the keys of a job's requests, in all its rings. `spawn` starts a background task."""
 
-    def __init__(self, job: OwnedJob, view: ClusterView, spawn: Callable[..., None]) -> None:
+    def __init__(self, job: ServedJob, view: ClusterView, spawn: Callable[..., None]) -> None:
         self._job, self._view, self._spawn = job, view, spawn
         self._root = b""
         self._wait_is_over = trio.Event()
@@ -50,7 +50,7 @@ class CacheKeys:
         """Find the model's root hash at the first prompt that is long enough for the disk tier."""
         if self._root or not salt or prompt_tokens < MIN_DISK_TOKENS or not self._job.wanted.disk_cache:
             return
-        with suppress(RequestError):  # a job that was taken over has an offer
+        with suppress(RequestError):  # a site that lacks the model's files has an offer
             self._root = WeightsOffer.read(self._job.offer).root
             return
         if self._hashing is None:
@@ -83,8 +83,10 @@ class CacheKeys:
             if total - done > QUICK_HASH_BYTES:
                 self._wait_is_over.set()
 
+        assert self._job.info is not None
         try:
-            self._root = WeightsOffer.read(await self._view.offer(self._job.model, self._job.content, hashing)).root
+            offer = await self._view.offer(self._job.model, self._job.info.content, hashing)
+            self._root = WeightsOffer.read(offer).root
         except MeshError as error:
             logger.warning("job %s keeps no prefix cache on disk: %s", self._job.id, error)
         self._wait_is_over.set()

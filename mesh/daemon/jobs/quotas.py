@@ -1,9 +1,11 @@
 """Checks users' quotas.
 
-Each peer counts separately, and only the jobs that it owns. The numbers come with the user's token:
-`mesh.identity.users.quota`. Tokens are counted by a leaky bucket. When a request begins, its prompt and the longest
-answer that it asks for are added. What it did not use is removed when it ends. A minute's quota drains in a minute. So
-a user can spend a minute's quota at once, and in the long run no more than the quota.
+Each peer counts separately, and only the jobs that it owns. A ring's server also counts its own requests, so that the
+quota holds without the owner. The numbers come with the user's token: `mesh.identity.users.quota`.
+
+Tokens are counted by a leaky bucket. When a request begins, its prompt and the longest answer that it asks for are
+added. What it did not use is removed when it ends. A minute's quota drains in a minute. So a user can spend a minute's
+quota at once, and in the long run no more than the quota.
 """
 
 from __future__ import annotations

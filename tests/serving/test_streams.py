@@ -1,14 +1,13 @@
 """A request outlives the connection over which it is read, for a while, and no token comes twice or is lost."""
 
 from contextlib import aclosing, asynccontextmanager
-from types import SimpleNamespace
 
 import pytest
 import trio
 
 from mesh.daemon.jobs.rights import User
-from mesh.daemon.owner.requests.streams import CHANGE_S, RETURN_S, JobMoved, RequestStreams
-from mesh.errors import RequestError
+from mesh.daemon.serving.streams import CHANGE_S, RETURN_S, Redirected, RequestStreams
+from mesh.errors import NotAllowed, RequestError
 from mesh.wire.v1 import mesh_pb2
 
 TOKENS = 30
@@ -18,14 +17,14 @@ STEP_S = 0.1
 class Asked:
     """A job whose requests "generate" their index plus `offset`, one token each `STEP_S`, or fail with `error`."""
 
-    job = SimpleNamespace(state="ready", rights=None)
+    is_ready = True
 
     def __init__(self, nursery):
-        self.streams = RequestStreams(lambda user, job: self, nursery.start_soon)
+        self.streams = RequestStreams(nursery.start_soon)
         self.begun, self.ended = [], []
         self.offset, self.error = 0, None
 
-    async def serve(self, message, emit, *, spend, user):
+    async def serve(self, message, emit, user):
         self.begun.append((message.request, list(message.received)))
         offset = self.offset
         try:
@@ -41,9 +40,10 @@ class Asked:
         finally:
             self.ended.append(message.request)
 
-    def read(self, name, received=(), user="ada", offset=0):
+    def read(self, name, received=(), user="ada", offset=0, **asked):
         self.offset = offset
-        return self.streams.generate(User(user), mesh_pb2.GenerateRequest(job="j", request=name, received=received))
+        message = mesh_pb2.GenerateRequest(job="j", request=name, received=received, **asked)
+        return self.streams.generate(self, User(user), message)
 
     async def some(self, name, count, received=(), **more):
         """Read so many tokens and leave."""
@@ -138,16 +138,16 @@ async def test_what_the_client_has_counts_where_another_plan_gave_another_token(
         assert had == list(range(TOKENS)) and requests.begun[-1] == ("request-1", [0, 1, 2])
 
 
-async def test_readers_are_told_that_the_job_has_moved_and_errors_reach_them_whole(autojump_clock):
+async def test_readers_are_told_that_the_ring_has_moved_and_errors_reach_them_whole(autojump_clock):
     async with asked() as requests:
 
         async def move():
             await trio.sleep(1)
-            requests.streams.move("j", "b")
+            requests.streams.get("request-1").end(Redirected("j", "b"))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(move)
-            with pytest.raises(JobMoved):
+            with pytest.raises(Redirected, match="served at b"):
                 await requests.some("request-1", TOKENS)
 
         requests.begun, requests.error = [], RequestError("too long", field="prompt")
@@ -169,10 +169,35 @@ async def test_the_end_of_a_request_waits_for_a_client_that_has_to_find_another_
         assert requests.begun == [("request-1", [])]
 
 
-async def test_a_request_without_an_id_ends_with_its_connection_and_no_successor_gets_it(autojump_clock):
+@pytest.mark.parametrize("name", ["", "short", "x" * 49, "with a space"])
+async def test_a_server_takes_no_request_without_a_proper_id(autojump_clock, name):
     async with asked() as requests:
-        async with aclosing(requests.read("")) as events:
-            await anext(events)
-            assert requests.streams.resumable("j") == []
-        await trio.sleep(STEP_S / 10)
-        assert requests.ended == [""]
+        with pytest.raises(RequestError, match="an id has"):
+            await requests.some(name, 1)
+        assert requests.begun == []
+
+
+async def test_a_client_without_a_key_reads_on_as_another_sites_account(autojump_clock):
+    async with asked() as requests:
+        had = await requests.some("request-1", 5, user="local@b1", text="mine")
+        had += await requests.some("request-1", TOKENS, had, user="local@c1", text="mine")
+        assert had == list(range(TOKENS)) and requests.begun == [("request-1", [])]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "text"),
+    [
+        ("local@b1", "local@c1", "a guess"),
+        ("ada", "local@c1", "mine"),
+        ("local@b1", "ada", "mine"),
+        ("ada", "bob", "mine"),
+    ],
+)
+async def test_an_id_gives_nobody_the_answer_to_another_prompt_or_of_another_key(autojump_clock, first, second, text):
+    async with asked() as requests:
+        had = await requests.some("request-1", 5, user=first, text="mine")
+        with pytest.raises(NotAllowed, match="another user's"):
+            await requests.some("request-1", 1, user=second, text=text)
+        with pytest.raises(NotAllowed):
+            requests.streams.abandon(User(second), "request-1", at_once=True)
+        assert had + await requests.some("request-1", TOKENS, had, user=first, text="mine") == list(range(TOKENS))

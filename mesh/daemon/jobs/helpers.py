@@ -1,4 +1,4 @@
-"""The work that a job's owner offloads to helper processes (`mesh.frontend`): tokenising, detokenising and planning.
+"""The work that a daemon offloads to helper processes (`mesh.frontend`): tokenising, detokenising and planning.
 
 The call into a helper is injected, so tests compute in their own process.
 """

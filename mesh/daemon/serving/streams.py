@@ -1,4 +1,4 @@
-"""Resumable request streams for this peer's jobs, with checks of users' rights and quotas.
+"""Resumable request streams at a server.
 
 A request runs in its own task and buffers its events. A client that presents the request's id continues reading after
 the tokens that it has, also through another peer.
@@ -7,7 +7,7 @@ A request ends when its client goes away, which only the client's peer can detec
 or its process ends, that peer reports it (`RequestStreams.abandon`). The request then ends at once for an HTTP client.
 A gRPC client gets a second, because it may only be switching away from a slow peer. If that peer is lost or leaves,
 nothing is reported, and the request waits `RETURN_S` for its client. In both cases it ends earlier if its user sends
-another request, or another request needs its KV cache. A request without an id ends with its connection.
+another request, or another request needs its KV cache.
 
 If the id is unknown, a new request starts after the tokens that the client has: but for rounding, a token depends only
 on the preceding text, the seed and its index.
@@ -18,20 +18,16 @@ from __future__ import annotations
 import logging
 import math
 import re
-from collections.abc import AsyncGenerator, Callable, Container, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import contextmanager, suppress
 from copy import copy
-from itertools import count
 from typing import Final, Protocol
 
 import trio
 
-from mesh.daemon.jobs.rights import User
-from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.owner.quotas import Meter, Spend
-from mesh.daemon.owner.requests.request import EventSink, request_name
+from mesh.daemon.jobs.rights import LOCAL, User
+from mesh.daemon.serving.request import EventSink
 from mesh.errors import JobCancelled, MeshError, NotAllowed, PeerUnreachable, RequestError
-from mesh.protocol.job_states import JobState
 from mesh.wire.v1 import mesh_pb2
 
 logger = logging.getLogger(__name__)
@@ -41,22 +37,39 @@ logger = logging.getLogger(__name__)
 RETURN_S: Final = 5.0
 #: How long a client may take to switch away from a slow peer: a connection opens within a second, or not at all.
 CHANGE_S: Final = 1.0
+#: The most events in a batch. One may be a vector of 64 KiB.
+_MAX_BATCH: Final = 32
 #: The format of the request ids that clients generate.
 REQUEST_ID: Final = re.compile(r"[A-Za-z0-9_-]{8,48}")
 
 Events = AsyncGenerator[mesh_pb2.GenerateEvent]
 
 
-class Router(Protocol):
-    """Serves the requests of `job`: see `mesh.daemon.owner.requests.router.RequestRouter`."""
+class Server(Protocol):
+    """Serves the requests of one job: see `mesh.daemon.serving.server.JobServer`."""
 
-    job: OwnedJob
+    @property
+    def is_ready(self) -> bool: ...
+    async def serve(self, message: mesh_pb2.GenerateRequest, emit: EventSink, user: User) -> None: ...
 
-    async def serve(self, message: mesh_pb2.GenerateRequest, emit: EventSink, *, spend: Spend, user: User) -> None: ...
 
+class Redirected(PeerUnreachable):
+    """Ends a request here, because it is to go on at the `ring` that `site` serves.
 
-class JobMoved(PeerUnreachable):
-    """Ends a request's stream because another site now owns the job. The stream continues at that site."""
+    `site` is empty if this site does not know where. For `history` see `mesh.daemon.serving.history`.
+    """
+
+    def __init__(self, ring: str, site: str, history: bytes = b"") -> None:
+        super().__init__(ring, site, history)
+        self.site = site
+
+    def __str__(self) -> str:
+        return f"the job's requests are served at {self.site or 'another site'} now"
+
+    def event(self) -> mesh_pb2.GenerateEvent:
+        """The event that tells the entry peer."""
+        ring, site, history = self.args
+        return mesh_pb2.GenerateEvent(redirect=mesh_pb2.RingAddress(ring=ring, site=site), history=history)
 
 
 class _Diverged(Exception):
@@ -64,16 +77,11 @@ class _Diverged(Exception):
 
 
 class RequestStream:
-    """The buffered events of one request of `user`, for any number of readers.
+    """The buffered events of one request of `user`, for any number of readers."""
 
-    `on_event` is called for each event, and at the end.
-    """
-
-    def __init__(self, message: mesh_pb2.GenerateRequest, user: str, on_event: Callable[[], None]) -> None:
+    def __init__(self, message: mesh_pb2.GenerateRequest, user: str) -> None:
         self.message = message
         self.user = user
-        #: All tokens of the answer so far, with those that the client had when the request began here.
-        self.tokens: list[int] = []
         #: Whether the request has ended everywhere.
         self.over = False
         #: Whether its client was here and has left.
@@ -82,7 +90,6 @@ class RequestStream:
         self.error: MeshError | None = None
         #: The request runs in this scope.
         self.scope = trio.CancelScope()
-        self._on_event = on_event
         #: The last event without a result. Readers skip earlier ones.
         self.heartbeat = mesh_pb2.GenerateEvent()
         self._readers = 0
@@ -95,7 +102,6 @@ class RequestStream:
         """Append an event to the stream's buffer, and wake the readers."""
         if event.token_ids or event.finish_reason or event.prompt_tokens or event.HasField("output"):
             self.events.append(event)
-            self.tokens += event.token_ids
         else:
             self.heartbeat = event
         self._notify()
@@ -110,12 +116,6 @@ class RequestStream:
     def _notify(self) -> None:
         self.changed.set()
         self.changed = trio.Event()
-        self._on_event()
-
-    @property
-    def claimed(self) -> bool:
-        """Whether a client is reading the stream, or has read it at this peer."""
-        return bool(self._readers) or self.abandoned
 
     @property
     def complete(self) -> bool:
@@ -148,13 +148,11 @@ class RequestStream:
             await self.changed.wait()
 
     @contextmanager
-    def reader(self, received: Sequence[int]) -> Iterator[None]:
-        """Register a reader that has already `received` these tokens, for the duration of the block."""
-        if not self.events and len(received) > len(self.message.received):
-            self.message.received[:] = received  # not started yet: a successor's record lags behind the client
+    def reader(self) -> Iterator[None]:
+        """Register a reader for the duration of the block."""
         self._readers += 1
         self.abandoned = False
-        self._return_s = RETURN_S if self.message.request else 0.0
+        self._return_s = RETURN_S
         self.wait_for_client(0)
         try:
             yield
@@ -165,86 +163,89 @@ class RequestStream:
 
 
 class RequestStreams:
-    """The request streams of all jobs of a peer.
+    """The request streams of all jobs at a site. `spawn` runs an async function in the daemon's nursery."""
 
-    `router(user, job)` returns the job's router, and raises as `Registry.usable`. `spawn` runs an async function in the
-    daemon's nursery.
-    """
-
-    def __init__(self, router: Callable[[User, str], Router], spawn: Callable[..., None]) -> None:
-        self._router = router
+    def __init__(self, spawn: Callable[..., None]) -> None:
         self._spawn = spawn
-        self._meter = Meter()
-        #: By the client's id; by a number if there is none.
-        self._streams: dict[str | int, RequestStream] = {}
-        self._numbers = count()
-        #: The job of each listener.
-        self._listeners: dict[Callable[[], None], str] = {}
+        #: By the client's id.
+        self._streams: dict[str, RequestStream] = {}
+        #: Those that may be running without a client.
+        self._left: dict[RequestStream, None] = {}
 
-    async def generate(self, user: User, message: mesh_pb2.GenerateRequest) -> Events:
+    async def generate(
+        self, server: Server, user: User, message: mesh_pb2.GenerateRequest, *, batches: bool = False
+    ) -> Events:
         """Yield a request's events after the tokens in `message.received`. Starts the request unless it is running.
 
-        Raises JobNotFound, NotAllowed, QuotaExceeded, RequestError, and the job's error if the job ends.
+        With `batches`, the events that are there together come as one. Raises NotAllowed for another user's id, and as
+        `Server.serve`.
         """
-        rights = self._router(user, message.job).job.rights
-        if message.priority > 0 and not rights.owned_by(user):
-            raise NotAllowed(f"priority: only {rights.submitter}, whose job it is, may raise it")
-        if message.request and not REQUEST_ID.fullmatch(message.request):
+        if not REQUEST_ID.fullmatch(message.request):
             raise RequestError("request: an id has 8 to 48 letters, digits, '-' or '_'")
         received = tuple(message.received)
         while True:
-            stream = self._own(user, message.request)
-            if stream is not None and stream.scope.cancel_called:
+            stream = self._own(user, message.request, message)
+            if stream is not None and stream.scope.cancel_called and not stream.over:
                 await stream.wait_closed()  # workers know it by the same name
-                stream = None
-            stream = stream or self.begin(user, message)
-            with stream.reader(received), suppress(_Diverged):
-                num_read, known, heartbeat = 0, list(reversed(received)), stream.heartbeat
-                while True:
-                    if num_read < len(stream.events):
-                        num_read += 1
-                        if (event := _unless_received(stream.events[num_read - 1], known)) is not None:
-                            yield event
-                    elif stream.error is not None:
-                        raise copy(stream.error)
-                    elif stream.over:
-                        return
-                    elif heartbeat is not stream.heartbeat:
-                        yield (heartbeat := stream.heartbeat)
-                    else:
-                        await stream.changed.wait()
+                continue
+            if stream is None or stream.scope.cancel_called or (stream.over and not stream.complete):
+                stream = self._begin(server, user, message)
+            try:
+                with stream.reader(), suppress(_Diverged):
+                    num_read, known, heartbeat = 0, list(reversed(received)), stream.heartbeat
+                    while True:
+                        if num_read < len(stream.events):
+                            unread = stream.events[num_read : num_read + (_MAX_BATCH if batches else 1)]
+                            num_read += len(unread)
+                            if new := [
+                                event for each in unread if (event := _unless_received(each, known)) is not None
+                            ]:
+                                yield new[0] if len(new) == 1 else mesh_pb2.GenerateEvent(batch=new)
+                        elif stream.error is not None:
+                            raise copy(stream.error)
+                        elif stream.over:
+                            return
+                        elif heartbeat is not stream.heartbeat:
+                            yield (heartbeat := stream.heartbeat)
+                        else:
+                            await stream.changed.wait()
+            finally:
+                if stream.abandoned and not stream.over:
+                    self._left[stream] = None
             # Another plan may have changed the last bits, and so a token. Restart from the client's tokens.
             stream.end()
 
-    def begin(self, user: User, message: mesh_pb2.GenerateRequest) -> RequestStream:
-        """Start a request after the tokens in `message.received`, whether or not its client is connected."""
-        router, key = self._router(user, message.job), message.request or next(self._numbers)
-        ending = self.end_abandoned(lambda other: other.user == user.name)
-        stream = self._streams[key] = RequestStream(message, user.name, lambda: self._notify(message.job))
+    def _begin(self, server: Server, user: User, message: mesh_pb2.GenerateRequest) -> RequestStream:
+        """Start a request after the tokens in `message.received`."""
+        # A request that goes on is not its user's next one: the clients of others may be on their way too.
+        is_new = not (message.received or message.attempt.ring or message.attempt.target)
+        ending = self.end_abandoned(lambda other: is_new and other.user == user.name)
+        stream = self._streams[message.request] = RequestStream(message, user.name)
 
         async def run() -> None:
             for other in ending:
                 await other.wait_closed()  # it counts for the user's quota until then
-            await self._serve(stream, user, router)
-            if stream.complete and message.request:
+            await self._serve(stream, user, server)
+            self._left.pop(stream, None)
+            if stream.complete:
                 await trio.sleep(stream.retention_s)  # its client may have lost the last tokens, or the error
-            if self._streams.get(key) is stream:
-                del self._streams[key]
+            if self._streams.get(message.request) is stream:
+                del self._streams[message.request]
 
         self._spawn(run)
         return stream
 
-    async def _serve(self, stream: RequestStream, user: User, router: Router) -> None:
+    async def _serve(self, stream: RequestStream, user: User, server: Server) -> None:
         message = stream.message
 
         def emit(event: mesh_pb2.GenerateEvent) -> None:
             stream.add(event)
-            if not stream.events and router.job.state == JobState.READY:  # it waits for KV cache that others hold
+            if not stream.events and server.is_ready:  # it waits for KV cache that others hold
                 self.end_abandoned(lambda other: other.message.job == message.job)
 
         try:
-            with stream.scope, self._meter.request(user, trio.current_time) as spend:
-                await router.serve(message, emit, spend=spend, user=user)
+            with stream.scope:
+                await server.serve(message, emit, user)
         except MeshError as error:
             stream.error = error
         except Exception as error:
@@ -254,78 +255,48 @@ class RequestStreams:
         finally:
             stream.close()
 
-    def check_quota(self, user: User) -> None:
-        """Raise QuotaExceeded if the user's quota of requests or of tokens would refuse any further request now."""
-        running = (stream for stream in self._streams.values() if stream.user == user.name and not stream.over)
-        if not any(stream.abandoned for stream in running):  # `begin` would end those
-            with self._meter.request(user, trio.current_time):
-                self.check_tokens(user)
-
-    def check_tokens(self, user: User) -> None:
-        """Raise QuotaExceeded if the user's quota of tokens would refuse even the shortest request now."""
-        if user.quota.tokens_per_minute:
-            self._meter.spend(user, 1, trio.current_time())
-            self._meter.spend(user, -1, trio.current_time())
-
     def get(self, request_id: str) -> RequestStream | None:
         """The stream of the request with this id; None if there is none."""
         return self._streams.get(request_id)
 
-    def _own(self, user: User, request_id: str) -> RequestStream | None:
-        """Look up the stream of the user's request with this id. Raises NotAllowed if it is another user's."""
-        stream = self.get(request_id)
-        if stream is not None and not user.acts_for(stream.user):
-            raise NotAllowed(f"request {request_id} is another user's")
-        return stream
+    def _own(
+        self, user: User, request_id: str, message: mesh_pb2.GenerateRequest | None = None
+    ) -> RequestStream | None:
+        """Look up the stream of the user's request with this id. Raises NotAllowed if it is another user's.
 
-    def resumable(self, job: str) -> list[RequestStream]:
-        """The streams of a job's requests that a successor can resume: generations with an id.
-
-        Other requests start again after a takeover.
+        A client without a key is another site's account at each peer. It proves with its `message` that it is the same.
         """
-        own = (each for each in self._streams.values() if each.message.job == job)
-        return [each for each in own if each.message.request and not each.message.HasField("inputs")]
-
-    @contextmanager
-    def listening(self, job: str, listener: Callable[[], None]) -> Iterator[None]:
-        """A context manager that calls `listener()` for every event of the job's requests."""
-        self._listeners[listener] = job
-        try:
-            yield
-        finally:
-            del self._listeners[listener]
-
-    def _notify(self, job: str) -> None:
-        for listener, listened in self._listeners.items():
-            if listened == job:
-                listener()
+        stream = self.get(request_id)
+        if stream is None or user.acts_for(stream.user):
+            return stream
+        are_accounts = user.name.startswith(LOCAL) and stream.user.startswith(LOCAL)
+        if not (are_accounts and message is not None and _asks_the_same(message, stream.message)):
+            raise NotAllowed(f"request {request_id} is another user's")
+        stream.user = user.name
+        return stream
 
     def abandon(self, user: User, request_id: str, *, at_once: bool) -> None:
         """End a request whose client has gone for good. Raises NotAllowed if the request is another user's."""
         if (stream := self._own(user, request_id)) is not None:
             stream.abandon(at_once=at_once)
 
+    def redirect(self, request_id: str) -> None:
+        """Send a request back to its entry peer, which knows of another server."""
+        if (stream := self.get(request_id)) is not None and not stream.over:
+            stream.end(Redirected("", ""))
+
     def end_abandoned(self, selects: Callable[[RequestStream], bool] = lambda stream: True) -> list[RequestStream]:
         """End the selected requests whose clients have left, and return them."""
-        found = [each for each in self._streams.values() if each.abandoned and not each.over and selects(each)]
+        found = [each for each in self._left if each.abandoned and not each.over and selects(each)]
         for stream in found:
             stream.end()
         return found
 
-    def end_unclaimed(self, job: str, names: Container[str]) -> None:
-        """End those of the named requests, suspected of crashing a ring, whose clients never connected to this peer.
 
-        Such requests come from a former owner's record, which may be outdated: that owner may already have ended them.
-        """
-        for stream in self.resumable(job):
-            if not stream.claimed and request_name(job, stream.message.request) in names:
-                stream.end()
-
-    def move(self, job: str, site: str) -> None:
-        """End a job's streams with JobMoved, because `site` owns the job now."""
-        for stream in self._streams.values():
-            if stream.message.job == job:
-                stream.end(JobMoved(f"job {job} has moved to {site}"))
+def _asks_the_same(one: mesh_pb2.GenerateRequest, other: mesh_pb2.GenerateRequest) -> bool:
+    """Whether two messages have the same job, prompt and options, so that neither's sender learns a text from them."""
+    names = ("job", "text", "chat", "tokens", "inputs", "sampling", "text_options", "user")
+    return all(getattr(one, name) == getattr(other, name) for name in names)
 
 
 def _unless_received(event: mesh_pb2.GenerateEvent, known: list[int]) -> mesh_pb2.GenerateEvent | None:

@@ -9,7 +9,7 @@ from mesh.daemon.host.weights.contents import WeightsOffer
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.deployment import deploy
 from mesh.daemon.owner.planning.former import former_if_alike
-from mesh.daemon.owner.requests import cache_keys
+from mesh.daemon.serving import cache_keys
 from mesh.errors import ModelError
 from tests.support.owner.coordinators import ALL_NEEDED, request, running, tokens_of
 from topology.cache_size import smallest
@@ -30,16 +30,16 @@ async def keys_of(tmp_path, *, roots=(b"r",), salt=b"salt", user="", caller="loc
         for _ in roots:
             message = request(2)
             message.cache_salt, message.user = salt, user
-            await world.coordinator.requests.serve(message, lambda event: None, user=User(caller))
+            await tokens_of(world, message, user=User(caller, administrator=True))
     return [each.cache_key for peer in world.peers.values() for each in peer.started]
 
 
 @pytest.fixture(autouse=True)
-def every_prompt_is_long(monkeypatch, autojump_clock):
+def every_prompt_is_long(monkeypatch):
     monkeypatch.setattr(cache_keys, "MIN_DISK_TOKENS", 1)
 
 
-async def test_a_key_depends_on_weights_salt_user_and_codes_but_not_on_split_or_owner(tmp_path):
+async def test_a_key_depends_on_weights_salt_user_and_codes_but_not_on_split_or_owner(tmp_path, autojump_clock):
     (key,) = await keys_of(tmp_path)
     assert key and await keys_of(tmp_path, memory_bytes=ALL_NEEDED, caller="local@b") == [key]
     assert await keys_of(tmp_path, caller="kim") != [key]
@@ -47,7 +47,7 @@ async def test_a_key_depends_on_weights_salt_user_and_codes_but_not_on_split_or_
         assert (await keys_of(tmp_path, **change))[0] not in (key, b"")
 
 
-async def test_a_model_is_hashed_again_after_a_failure(tmp_path):
+async def test_a_model_is_hashed_again_after_a_failure(tmp_path, autojump_clock):
     assert [*map(bool, await keys_of(tmp_path, roots=[None, b"r"]))] == [False, True]
 
 
@@ -61,7 +61,9 @@ async def test_a_model_is_hashed_again_after_a_failure(tmp_path):
         ({"private": True, "trusted_sites": ["a", "b", "c"]}, "a"),
     ],
 )
-async def test_only_the_sites_that_a_job_trusts_write_entries(tmp_path, monkeypatch, constraints, sites):
+async def test_only_the_sites_that_a_job_trusts_write_entries(
+    tmp_path, autojump_clock, monkeypatch, constraints, sites
+):
     parts, build = {}, deploy._ring_assignments
     monkeypatch.setattr(deploy, "_ring_assignments", lambda *args: parts.update(build(*args)) or parts)
     await keys_of(tmp_path, constraints={"context": 128, **constraints}, memory_bytes=ALL_NEEDED)
@@ -70,7 +72,9 @@ async def test_only_the_sites_that_a_job_trusts_write_entries(tmp_path, monkeypa
 
 
 @pytest.mark.parametrize(("slower", "is_gone", "returns"), [(1.1, False, True), (3, False, False), (1.1, True, False)])
-async def test_a_model_returns_to_its_former_split_unless_the_mesh_has_changed(tmp_path, slower, is_gone, returns):
+async def test_a_model_returns_to_its_former_split_unless_the_mesh_has_changed(
+    tmp_path, autojump_clock, slower, is_gone, returns
+):
     async with running(tmp_path, memory_bytes=ALL_NEEDED) as world:
         snapshot = world.snapshot()
         await tokens_of(world, request(1))

@@ -17,14 +17,14 @@ from mesh.daemon.host.prefixes import MAX_PATHS
 from mesh.daemon.host.worker_messages import to_request
 from mesh.daemon.jobs.deadlines import COPY_PREFIXES_DEADLINE_S
 from mesh.daemon.jobs.peers import ClusterView
-from mesh.daemon.owner.deployment.routes import carries
-from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.serving.state import ServedJob
 from mesh.errors import MeshError
 from mesh.protocol.disk_keys import BLOCK, KV, ROWS, Entry, KeyChain, name_of
 from mesh.protocol.disk_tier import MIN_DISK_TOKENS
 from mesh.wire.v1 import peer_pb2
 from topology import Constraints, Plan
 from topology.model import PREFILL_CHUNK
+from topology.network.paths import carries
 from topology.placement import disk_sites, placement
 
 logger = logging.getLogger(__name__)
@@ -68,7 +68,7 @@ def lacking(stored: Iterable[StoredEntry], first: int, stop: int, ring: Sequence
 class NearbyPrefixes:
     """Gathers entries for the requests of a job's only ring. For `cache_id` see `RequestManager`."""
 
-    def __init__(self, job: OwnedJob, view: ClusterView, cache_id: Callable[[], Hashable]) -> None:
+    def __init__(self, job: ServedJob, view: ClusterView, cache_id: Callable[[], Hashable]) -> None:
         self._job, self._view, self._cache_id = job, view, cache_id
         self._looked_up: set[tuple[Hashable, str]] = set()
 
@@ -94,8 +94,8 @@ class NearbyPrefixes:
 
     def _near(self, plan: Plan, asked: Constraints, rows: int) -> list[str]:
         """The sites outside the ring that may be asked, and are near enough for so many positions."""
-        snapshot, owner = self._view.recent(), self._job.owner
-        rtts_s = {owner: 0.0} | {link.target: link.rtt_s for link in snapshot.links if link.source == owner}
+        snapshot, here = self._view.recent(), self._job.site
+        rtts_s = {link.target: link.rtt_s for link in snapshot.links if link.source == here}
         limit_s = max(NEAR_S, RTT_SHARE * _prefill_s(plan, rows))
         sites = (placement(snapshot, asked).text & rtts_s.keys()).difference(plan.sites)
         return [site for rtt_s, site in sorted((rtts_s[each], each) for each in sites)[:MAX_SITES] if rtt_s <= limit_s]

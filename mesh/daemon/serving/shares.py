@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from mesh.daemon.owner.requests.pace import Pace
+from mesh.daemon.serving.pace import Pace
 
 #: Texts and their drafts make the paces of equal rings differ by less than this factor.
 _CLEAR_LAG: Final = 1.5

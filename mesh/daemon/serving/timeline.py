@@ -5,14 +5,17 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import trio
+from msgspec import Meta
 
 from mesh.common.codec import decode
+from mesh.protocol.limits import MAX_TOKENS
 
 #: The upper bound for a duration that another site reports: longer than any pass through a ring.
 _MAX_S: Final = 1e6
+Seconds = Annotated[float, Meta(ge=0, le=_MAX_S)]
 #: The maximum number of a request's pauses that are listed individually. Further ones count only in the totals.
 MAX_PAUSES: Final = 8
 
@@ -50,16 +53,16 @@ class Timeline:
     #: For each recovery: when the last token before it came, from the start, the gap to the next token, and why.
     pauses: list[tuple[float, float, str]] = field(default_factory=list)
     #: The cause of the pause under way.
-    _paused_by: str | None = None
+    paused_by: str | None = None
     _held_s: float = 0.0
 
     def token(self, now: float) -> float:
         """Record the arrival of a token, after `add`. Returns its time, less what it waited in its worker's batch."""
         before = self.started if self.last is None else self.last
         now, self._held_s = max(before, now - self._held_s), 0.0
-        if self._paused_by is not None and len(self.pauses) < MAX_PAUSES:
-            self.pauses.append((before - self.started, now - before, self._paused_by))
-        self._paused_by = None
+        if self.paused_by is not None and len(self.pauses) < MAX_PAUSES:
+            self.pauses.append((before - self.started, now - before, self.paused_by))
+        self.paused_by = None
         if self.first is None:
             self.first = now
         elif now - before > self.longest_gap_s:
@@ -69,7 +72,7 @@ class Timeline:
 
     def lost(self, cause: str) -> None:
         """Record that the ring has failed, so that the gap until the next token counts as a recovery pause."""
-        self._paused_by = self._paused_by or cause
+        self.paused_by = self.paused_by or cause
 
     def add(self, timings: bytes) -> dict[str, Any]:
         """Add the workers' measurements of one pass: msgpack of `mesh.protocol.worker.TokenEvent.timings`.
@@ -84,7 +87,7 @@ class Timeline:
             stages = dict(zip(self.ring, map(_spent, measured.get("stages", ())), strict=False))
             links = dict(zip(zip(self.ring, following, strict=True), map(_seconds, measured["links"]), strict=False))
             rms, worst = (_seconds(measured.get(name, 0.0)) for name in ("code_rms", "code_worst"))
-            counted = {name: int(measured[name]) for name in ("drafted", "accepted", "cached") if name in measured}
+            counted = {name: _count(measured[name]) for name in ("drafted", "accepted", "cached") if name in measured}
         except ValueError, TypeError, KeyError, AttributeError, OverflowError:
             return {}
         self.turns += 1
@@ -119,6 +122,7 @@ class Timeline:
             "waiting_s": waited_s + sum(self.links.values()),
             **_named(self.stages, self.links),
             "turns": self.turns,
+            **({"drafts": self.drafts} if self.drafts else {}),
             "pauses": [dict(zip(("after_s", "seconds", "cause"), pause, strict=True)) for pause in self.pauses],
             **({"code_rms": self.code_rms, "code_worst": self.code_worst} if self.code_rms else {}),
             **self.counted,
@@ -130,6 +134,11 @@ def _seconds(value: Any) -> float:
     if not 0 <= value <= _MAX_S:
         raise ValueError(f"{value} s")
     return float(value)
+
+
+def _count(value: Any) -> int:
+    """Bound a number of tokens that another site reported, so that sums of them fit into a message."""
+    return min(max(0, int(value)), MAX_TOKENS)
 
 
 def _spent(stage: Any) -> list[float]:

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
-from mesh.daemon.owner.requests.request import Request
-from mesh.protocol.limits import HEADROOM
+from msgspec import Meta
+
+from mesh.protocol.limits import HEADROOM, MAX_TOKENS
 from mesh.protocol.options import answer_room
 from mesh.wire.v1 import mesh_pb2
 
+if TYPE_CHECKING:
+    from mesh.daemon.serving.request import Request
+
+_Tokens = Annotated[int, Meta(ge=0, le=MAX_TOKENS)]
 #: A context grows for this many more tokens of an answer at a time. Agents hardly ever use up their `max_tokens`.
 ANSWER_TOKENS: Final = 512
 
@@ -21,16 +26,20 @@ class ContextNeed(NamedTuple):
     """
 
     #: Enough to continue from the tokens generated so far.
-    present: int = 0
+    present: _Tokens = 0
     #: Also enough to reach every `max_tokens` that fits the context.
-    firm: int = 0
+    firm: _Tokens = 0
     #: Also enough for the answers that only the context limits.
-    whole: int = 0
+    whole: _Tokens = 0
 
     @classmethod
     def of(cls, requests: Iterable[Request]) -> ContextNeed:
         """The context lengths that suffice for all of these requests: the maximum of each field."""
-        needs = [_need(each) for each in requests if each.context and not each.finished]
+        return cls.covering(_need(each) for each in requests if each.context and not each.finished)
+
+    @classmethod
+    def covering(cls, needs: Iterable[ContextNeed]) -> ContextNeed:
+        """The maximum of each field."""
         return cls(*map(max, zip(*needs, strict=True)))
 
 
