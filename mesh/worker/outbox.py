@@ -1,7 +1,7 @@
 """Writes a worker's events to its daemon, and batches tokens that come faster than anybody reads.
 
 Each write wakes the daemon, its helper and the client, and that costs more than what they do for a token.
-A request's first tokens and its last one never wait.
+A request's first token and its last one never wait.
 """
 
 from __future__ import annotations
@@ -11,16 +11,18 @@ import os
 import select
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
 from mesh.protocol.serialization import encode
 from mesh.protocol.worker import Event, TokenEvent
 
-#: The longest that a token waits for later ones. Tokens that come further apart do not wait.
-HOLD_S: Final = 0.025
-#: The first token of an answer that may wait. A short answer may end at a stop string, which only the daemon sees.
+#: The longest that a token waits for later ones: in a step of one request, more for each further one, and at the most.
+#: Tokens that come further apart do not wait.
+HOLD_S, HOLD_EACH_S, LONGEST_HOLD_S = 0.025, 0.002, 0.1
+#: The first token of an answer that may wait, since a short answer may end at a stop string, which only the daemon
+#: sees. The requests of a step share this number.
 FIRST_HELD: Final = 32
 
 
@@ -35,22 +37,34 @@ class EventQueue:
         #: The tokens that wait, each with the time at which it came.
         self._held: list[tuple[TokenEvent, float]] = []
         self._is_holding = threading.Event()
-        self._token_at = -math.inf
+        self._token_at, self._hold_s = -math.inf, HOLD_S
 
     def put(self, *events: Event) -> None:
-        """Write events together, in order. Blocks while the pipe is full, which means that the daemon does not read."""
+        """Write events, in order for each request. Blocks while the pipe is full, since the daemon does not read."""
         with self._lock:
             now, tokens = self._clock(), [each for each in events if isinstance(each, TokenEvent)]
-            is_fast = now - self._token_at < HOLD_S
-            self._token_at = now if tokens else self._token_at
-            if is_fast and 0 < sum(map(_may_wait, tokens)) == len(events):
-                self._held += [(each, now) for each in tokens]
+            waiting = self._may_wait(tokens, now) if len(tokens) == len(events) else set()
+            urgent = {each.request for each in tokens} - waiting
+            due = [(each, at) for each, at in self._held if each.request in urgent or not waiting]
+            self._held = [(each, at) for each, at in self._held if waiting and each.request not in urgent]
+            self._held += [(each, now) for each in tokens if each.request in waiting]
+            if self._held:
                 self._is_holding.set()
-                return
-            held = [replace(each, timings=each.timings | {"held_s": now - at}) for each, at in self._held]
-            self._held.clear()
-            self._is_holding.clear()
-            self._write(b"".join(map(encode, (*held, *events))))
+            else:
+                self._is_holding.clear()
+            held = [replace(each, timings=each.timings | {"held_s": now - at}) for each, at in due]
+            new = [each for each in tokens if each.request in urgent] if waiting else events
+            self._write(b"".join(map(encode, (*held, *new))))
+
+    def _may_wait(self, tokens: Sequence[TokenEvent], now: float) -> set[str]:
+        """The requests whose tokens of one step may wait."""
+        if not (requests := {each.request for each in tokens}):
+            return requests
+        self._hold_s = min(HOLD_S + HOLD_EACH_S * (len(requests) - 1), LONGEST_HOLD_S)
+        is_fast, self._token_at = now - self._token_at < self._hold_s, now
+        first_held = max(1, FIRST_HELD // len(requests))
+        urgent = {each.request for each in tokens if each.index < first_held or each.finish_reason}
+        return requests - urgent if is_fast else set()
 
     def offer(self, event: Event) -> None:
         """Write an event, but drop it if another thread is writing or the pipe is full. Used by the control thread."""
@@ -65,7 +79,7 @@ class EventQueue:
     def run(self) -> None:
         """Write the tokens that have waited, for ever. This needs its own thread, since a step may take long."""
         while self._is_holding.wait():
-            time.sleep(HOLD_S)
+            time.sleep(self._hold_s)
             self.put()
 
     def _write(self, data: bytes) -> None:
@@ -75,7 +89,3 @@ class EventQueue:
                 view = view[os.write(self._descriptor, view) :]
         except OSError:
             self._on_closed()
-
-
-def _may_wait(token: TokenEvent) -> bool:
-    return token.index >= FIRST_HELD and not token.finish_reason

@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from mesh.common.codec import encode
-from mesh.daemon.owner.requests.timeline import Timeline
+from mesh.daemon.serving.timeline import Timeline
 from mesh.protocol.serialization import Decoder
 from mesh.protocol.worker import CommandReply, TokenEvent
 from mesh.worker.outbox import FIRST_HELD, HOLD_S, EventQueue
@@ -46,6 +46,18 @@ def test_fast_tokens_wait_but_nothing_else_does_or_overtakes_them(pipe, urgent):
     *held, last = pipe.put(urgent)
     assert [each.timings["held_s"] for each in held] == pytest.approx([0.004, 0.002])
     assert last == urgent
+
+
+def test_among_many_streams_only_first_and_last_tokens_leave_at_once_with_their_own_request(pipe):
+    def step(index, *more):
+        pipe.now += 2 * HOLD_S
+        pipe.outbox.put(*(TokenEvent((1, "a"), str(each), index, 7, "", {}) for each in range(1, 40)), *more)
+        return [(each.request, each.index) for each in pipe.read()]
+
+    assert len(step(0)) == 39
+    assert step(1, TokenEvent((1, "a"), "new", 0, 7, "", {}), TokenEvent((1, "a"), "old", 8, 7, "", {})) == [("new", 0)]
+    assert step(2, TokenEvent((1, "a"), "old", 9, 7, "stop", {})) == [("old", 8), ("old", 9)]
+    assert [each.index for each in pipe.put(CommandReply(1))[:-1]] == [1] * 39 + [2] * 39
 
 
 def test_slow_tokens_do_not_wait(pipe):
