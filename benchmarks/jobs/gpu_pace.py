@@ -8,8 +8,8 @@ wheel, or that in DIR. Chats are streamed over HTTP.
 
 Single runs vary by a third, so the servers alternate. `ms` is the median time for a token of all streams together,
 prompts included, and `ratio` the median of the pairs' ratios. `cpu_ms` counts all processes of the sites that compute.
-`added_ms` is `ms` less that of the first plan: for two stages after one device, what the further stage costs.
-Without options llama-server samples from the top 40 tokens, and Isthmus from all.
+`daemon_ms` leaves out their workers. `added_ms` is `ms` less that of the first plan: for two stages after one
+device, what the further stage costs. Without options llama-server samples from the top 40 tokens, and Isthmus from all.
 
 For one stream with top-k 40 each pair also runs the plan's floor (`benchmarks.floor`). `floor_ms` is the floor's token
 with an encrypted socket, `floor_ratio` the median of our ratios to it, and `memory_floor_ms` that with shared memory.
@@ -68,7 +68,7 @@ LOADS: Final = {
     "no options": Load(1, 256, {}),
     "16 streams, top-k 40": Load(16, 48, TOP_K),
     "16 streams, no options": Load(16, 48, {}),
-    "64 streams, top-k 40": Load(64, 16, TOP_K),
+    "64 streams, top-k 40": Load(64, 64, TOP_K),
     "a request of one token": Load(1, 1, TOP_K, requests=16),
 }
 FLOORS: Final = {("stages", "top-k 40"): stages.token_ms, ("shards", "top-k 40"): shards.token_ms}
@@ -76,10 +76,11 @@ MAX_STREAMS: Final = max(load.streams for load in LOADS.values())
 
 
 class Contender(NamedTuple):
-    """A `server`, and a function for the CPU seconds that it has used."""
+    """A `server`, and functions for the CPU seconds that it has used: in all, and without its workers."""
 
     server: ChatServer
     cpu_s: Callable[[], float]
+    daemon_s: Callable[[], float] = float
 
 
 class TokenCost(NamedTuple):
@@ -87,6 +88,7 @@ class TokenCost(NamedTuple):
 
     wall_ms: float
     cpu_ms: float
+    daemon_ms: float = 0.0
 
 
 def figures(pairs: Sequence[tuple[TokenCost, TokenCost]]) -> dict[str, float]:
@@ -97,6 +99,7 @@ def figures(pairs: Sequence[tuple[TokenCost, TokenCost]]) -> dict[str, float]:
         "llama_ms": median(each.wall_ms for each in theirs),
         "ratio": median(own.wall_ms / other.wall_ms for own, other in pairs),
         "cpu_ms": fmean(each.cpu_ms for each in ours),
+        "daemon_ms": fmean(each.daemon_ms for each in ours),
         "llama_cpu_ms": fmean(each.cpu_ms for each in theirs),
     }
 
@@ -104,9 +107,10 @@ def figures(pairs: Sequence[tuple[TokenCost, TokenCost]]) -> dict[str, float]:
 def run(contender: Contender, load: Load) -> TokenCost:
     """Put a load on a server once. Exits if an answer is refused or short."""
     with ThreadPoolExecutor(load.streams) as pool:
-        used_s, began = contender.cpu_s(), time.perf_counter()
+        clocks = time.perf_counter, contender.cpu_s, contender.daemon_s
+        began = [clock() for clock in reversed(clocks)]
         tokens = sum(pool.map(lambda _: _chat(contender.server, load), range(load.streams * load.requests)))
-        return TokenCost((time.perf_counter() - began) * 1e3 / tokens, (contender.cpu_s() - used_s) * 1e3 / tokens)
+        return TokenCost(*((clock() - began.pop()) * 1e3 / tokens for clock in clocks))
 
 
 def _chat(server: ChatServer, load: Load) -> int:
@@ -134,6 +138,13 @@ def _cpu_clock(pids: Sequence[int]) -> Callable[[], float]:
     return cpu_s
 
 
+def daemon_clock(fleet: Fleet, sites: Sequence[str]) -> Callable[[], float]:
+    """A function for the CPU seconds of the sites' daemons with their helpers, but without their workers."""
+    whole_s = _cpu_clock([fleet.pid(site) for site in sites])
+    workers_s = _cpu_clock([worker.pid for site in sites for worker in fleet.workers(site)])
+    return lambda: whole_s() - workers_s()
+
+
 @contextmanager
 def serving(fleet: Fleet, model: Path, plan: str) -> Iterator[Contender]:
     """Serve the model by one of `PLANS` for the block."""
@@ -142,7 +153,8 @@ def serving(fleet: Fleet, model: Path, plan: str) -> Iterator[Contender]:
         job = client.submit(model, "auto", wanted)
         job.wait(serve.TIMEOUT_S)
         server = ChatServer("Isthmus", fleet.http_address(SITES[0]), job.id, {"Authorization": f"Bearer {fleet.token}"})
-        yield Contender(server, _cpu_clock([fleet.pid(site) for site in PLANS[plan].get("sites", SITES)]))
+        sites = PLANS[plan].get("sites", SITES)
+        yield Contender(server, _cpu_clock([fleet.pid(site) for site in sites]), daemon_clock(fleet, sites))
         job.cancel()
 
 

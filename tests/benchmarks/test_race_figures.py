@@ -32,5 +32,14 @@ def test_the_ratio_is_to_the_peers_best_setting_and_the_floor_adds_the_links():
 
 
 def test_the_ratio_at_a_gpu_s_pace_is_the_median_of_the_pairs():
-    pairs = [(gpu_pace.TokenCost(ours, 3), gpu_pace.TokenCost(theirs, 1)) for ours, theirs in ((2, 1), (8, 4), (3, 3))]
-    assert gpu_pace.figures(pairs) == {"ms": 3, "llama_ms": 3, "ratio": 2, "cpu_ms": 3, "llama_cpu_ms": 1}
+    pairs = [
+        (gpu_pace.TokenCost(ours, 3, 2), gpu_pace.TokenCost(theirs, 1)) for ours, theirs in ((2, 1), (8, 4), (3, 3))
+    ]
+    assert gpu_pace.figures(pairs) == {
+        "ms": 3,
+        "llama_ms": 3,
+        "ratio": 2,
+        "cpu_ms": 3,
+        "daemon_ms": 2,
+        "llama_cpu_ms": 1,
+    }
