@@ -69,6 +69,7 @@ nav:
       - design/identity.md
       - design/planner.md
       - design/inference.md
+      - design/requests.md
       - design/recovery.md
       - design/workloads.md
       - design/alternatives.md
