@@ -3,6 +3,7 @@
 import shutil
 from hashlib import sha256
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -226,14 +227,10 @@ async def test_of_another_model_of_this_site_only_what_differs_is_fetched(tmp_pa
 async def test_whoever_is_cancelled_as_the_answer_comes_says_so():
     sent = []
 
-    class FakeChild:
-        def send(self, data):
-            sent.append(data)
-
     process = StoreProcess(("store",))
 
     async def start():
-        return FakeChild()
+        return SimpleNamespace(send=sent.append, process=SimpleNamespace(pid=0))
 
     process.ensure_running = start
     async with trio.open_nursery() as nursery:
