@@ -10,6 +10,8 @@ import httpx
 import pytest
 
 import mesh
+from mesh.client.admin import Admin
+from mesh.wire.v1.identity_pb2 import Quota
 from simulations.processes import Fleet, wait_converged
 from tests.support import vulkan
 from tests.support.e2e.fleets import NO_PROBES, site
@@ -20,12 +22,12 @@ LONG = {"max_tokens": 1500, "ignore_eos": True, "temperature": 0}
 
 
 @contextmanager
-def serving(folder, names, constraints, *, identities=True):
+def serving(folder, names, constraints, *, identities=True, cut=()):
     """A fleet, and the job of its first site that every site's account may use."""
     vulkan.write_model(folder / "tern.gguf")
     sites, settings = [site(name, memory="140MiB") for name in names], {**NO_PROBES, "download_drafts": False}
-    with Fleet(sites, http=True, identities=identities, own_disks=True, settings=settings) as fleet:
-        wait_converged(fleet, names[0], WAIT_S)
+    with Fleet(sites, http=True, identities=identities, own_disks=True, cut=cut, settings=settings) as fleet:
+        wait_converged(fleet, names[0], WAIT_S, unlinked=cut)
         with mesh.connect(fleet.address(names[0])) as owner:
             job = owner.submit(folder / "tern.gguf", constraints={"context": 2048, "draft": "off", **constraints})
             for name in names[1:] if identities else ():
@@ -113,3 +115,42 @@ def test_requests_with_one_prefix_spread_over_the_rings_wherever_they_enter(tmp_
         cached = ask(0)
         assert ask(1) == cached
         assert 4 <= list(pool.map(ask, range(24))).count(cached) <= 20
+
+
+def test_one_batch_of_embeddings_spreads_over_the_rings(tmp_path):
+    def devices():
+        return {each["stages"][0]["device"] for each in job.mesh.describe(job.id)["requests"]}
+
+    texts = [f"{number:03}" * 100 for number in range(48)]
+    with serving(tmp_path, ("a", "b"), {"replicas": 2}) as (fleet, job), mesh.connect(fleet.address("b")) as client:
+        until(lambda: all(ring["state"] == "ready" for ring in job.refresh().to_dict()["rings"]))
+        asked = client.job(job.id)
+        until(lambda: asked.embed(texts) and len(devices()) == 2)
+        assert asked.embed(texts)[40] == pytest.approx(asked.embed(texts[40:41])[0], abs=1e-3)
+
+
+def test_an_entry_peer_without_a_path_to_the_ring_reaches_it_through_another(tmp_path):
+    cut = [frozenset(("entry", "ring"))]
+    with serving(tmp_path, ("owner", "ring", "entry"), {"sites": ["ring"]}, cut=cut) as (fleet, job):
+        answer = post(fleet, "entry", job, "3", max_tokens=2)
+        assert answer.is_success, answer.text
+
+
+def test_a_ring_enforces_grants_and_quotas_while_its_owner_is_frozen(tmp_path):
+    with serving(tmp_path, ("owner", "ring", "entry"), {"sites": ["ring"]}) as (fleet, job):
+        with Admin(fleet.address("owner")) as admin:
+            sam = admin.create_token("sam", "submit", 3600, Quota(tokens_per_minute=100))
+            eve = admin.create_token("eve", "submit")
+        job.grant("sam")
+        with (
+            mesh.connect(fleet.address("entry"), token=sam) as granted,
+            mesh.connect(fleet.address("entry"), token=eve) as stranger,
+        ):
+            own, other = granted.job(job.id), stranger.job(job.id)
+            own.generate("1", max_tokens=1)
+            fleet.pause("owner")
+            assert len(own.generate("1", max_tokens=90, ignore_eos=True).token_ids) == 90
+            with pytest.raises(mesh.QuotaExceeded):
+                own.generate("1", max_tokens=90, ignore_eos=True)
+            with pytest.raises(mesh.NotAllowed):
+                other.generate("1", max_tokens=1)
