@@ -11,9 +11,10 @@ from tests.support.e2e.small import command, ended
     ("fixture", "backend", "names"),
     [
         pytest.param("exact_gguf", "ggml", ["kill-mirrored"], id="tiny"),
-        pytest.param("model", "pytorch", ["kill-mirrored", "kill-entry"], id="real", marks=pytest.mark.long),
+        pytest.param("model", "pytorch", ["kill-mirrored", "kill-entry"], id="real"),
     ],
 )
+@pytest.mark.long
 def test_drills_start_their_own_sites_and_report_as_json_and_as_a_page(request, tmp_path, fixture, backend, names):
     model = ("--model", request.getfixturevalue(fixture), "--constraint", f"backend={backend}")
     page = tmp_path / "drills.html"

@@ -25,6 +25,7 @@ print(client.chat.completions.create(model=model, messages=messages, max_tokens=
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.long
 def test_a_guest_is_served_and_counted_and_a_home_keeps_its_hours_through_a_restart(
     tiny_gguf, tmp_path, capsys, monkeypatch
 ):

@@ -58,7 +58,8 @@ def on_the_cpu(gguf):
     return vulkan.cpu_tokens(gguf, PROMPT, TOKENS)
 
 
-@pytest.mark.parametrize("failure", [signal.SIGSEGV, pytest.param(signal.SIGSTOP, marks=pytest.mark.long)])
+@pytest.mark.parametrize("failure", [signal.SIGSEGV, signal.SIGSTOP])
+@pytest.mark.long
 def test_a_group_comes_back_after_a_kill_and_becomes_shards_after_its_own_failure(gguf, on_the_cpu, failure, capsys):
     def tokens_despite(number):
         (worker,) = fleet.workers("box")

@@ -16,6 +16,7 @@ LLAMA, COMMIT = "meta-llama/Meta-Llama-3-70B-Instruct", "12fd25f77366fa6b3b4b768
 DEVICE = (f"cpu,threads=1,memory=100MiB,{SPEED}",)
 
 
+@pytest.mark.long
 def test_a_model_of_the_hubs_cache_is_listed_run_stopped_and_removed_by_its_short_name(
     tiny, tmp_path, monkeypatch, capsys
 ):

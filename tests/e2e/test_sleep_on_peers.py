@@ -23,6 +23,7 @@ def until_state(fleet, site, state, at):
     eventually(lambda: row(fleet, site, at).get("state") == state, what=f"{site} to be {state}")
 
 
+@pytest.mark.long
 def test_a_request_wakes_a_priced_machine_and_its_waker_stops_it_when_it_cannot_stop_itself(tiny_gguf, tmp_path):
     away, woken, stopped = (tmp_path / name for name in ("away", "woken", "stopped"))
     wake = {"pc": {"command": ["touch", str(woken)], "stop_command": ["touch", str(stopped)]}}

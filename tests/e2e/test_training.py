@@ -177,6 +177,7 @@ def test_what_is_wrong_is_said_in_one_line(fleet):
         train(fleet, "a", {"a": "/none"}).wait(LOAD_S)
 
 
+@pytest.mark.long
 def test_a_pipeline_follows_peft_though_a_site_is_killed_and_its_model_is_served(fleet, tiny, tmp_path):
     """Last, because a site stays dead."""
     proof = PipelineProof(tmp_path, steps=6, gate_at=4, context=16, batch=2)

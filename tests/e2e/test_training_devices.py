@@ -34,6 +34,7 @@ def test_so_they_do_when_sites_take_every_step_together(fleet):
     check_equal(fleet, "a", train(fleet, "a", 2, **more), train(fleet, "a", 4, devices=1, **more))
 
 
+@pytest.mark.long
 def test_a_lost_device_costs_the_others_nothing_and_its_site_comes_back(fleet, tmp_path):
     data = tmp_path / "data"
     data.write_bytes(PROGRAM.read_bytes())

@@ -51,6 +51,7 @@ def actors(cluster):
     return cluster.stdout.readline().split()
 
 
+@pytest.mark.long
 async def test_two_machines_become_nodes_and_are_given_back(cluster, tmp_path):
     address = cluster.stdout.readline().strip()
     nodes = Nodes(

@@ -157,6 +157,7 @@ def test_a_second_turn_goes_to_the_replica_that_has_its_prefix(fleet, tiny):
         assert generate(job, [*turn, 7, 8], 1).timings["cached"] == len(turn)
 
 
+@pytest.mark.long
 def test_a_job_of_higher_priority_displaces_a_lower_one_until_it_ends(fleet, model):
     client = fleet.client
     hungry = {**SMALL, "context": 2048, "concurrency": 8, "stages": 4}
