@@ -2,10 +2,13 @@
 
 import time
 
+import pytest
+
 from mesh.devices import jax, stacks
 from mesh.devices.vendors import tpu
 
 
+@pytest.mark.long
 def test_layers_are_measured_through_jax(monkeypatch):
     monkeypatch.setattr(stacks, "CPU_BYTES", 1 << 18)
     found = jax.figures("float32", "cpu", 1, 1 << 30, time.process_time)

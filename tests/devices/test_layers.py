@@ -112,6 +112,7 @@ def test_an_exchange_is_what_a_step_takes_beyond_computing_in_company() -> None:
     assert judged(beside, alone, beside).together == 1.0  # nobody is faster for company
 
 
+@pytest.mark.long
 def test_two_real_processes_compute_together_or_say_that_they_could_not() -> None:
     torch = pytest.importorskip("torch")
     threads = torch.get_num_threads()

@@ -50,6 +50,7 @@ def run(tmp_path):
             run("mesh", "down", "--all")
 
 
+@pytest.mark.long
 def test_each_remedy_leads_to_an_answer(run, tmp_path):
     program = "import mesh; mesh.submit('llama-3-70b', 'tensor_parallelism', {'min_latency': 'low'})"
     said = run(sys.executable, "-c", program, code=1).splitlines()[-1]

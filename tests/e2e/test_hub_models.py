@@ -20,6 +20,7 @@ def rows(fleet, site):
         return [row for row in client.status()["models"] if row["cached"]]
 
 
+@pytest.mark.long
 def test_sites_fetch_their_own_layers_and_the_name_resolves_again_without_the_hub(tiny, tmp_path, monkeypatch):
     files = repository(tiny)
     size = sum(len(data) for name, data in files.items() if name.endswith(".safetensors"))

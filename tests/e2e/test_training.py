@@ -56,6 +56,7 @@ def agreed(fleet, job, site):
     return found
 
 
+@pytest.mark.long
 def test_a_training_goes_on_whoever_is_killed_and_resumes_on_other_sites(fleet):
     job = train(fleet, "b", "abc", save_s=0.5)
     status, before = until(job, lambda now: now.round >= 5 and len(now.took_part) == 3)

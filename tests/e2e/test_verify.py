@@ -22,6 +22,7 @@ def gguf(tmp_path_factory):
 
 
 @vulkan.needed
+@pytest.mark.long
 def test_a_gpu_that_differs_is_left_out_with_its_reason_and_the_cpu_answers(gguf, tmp_path, monkeypatch):
     plant_in_peers(monkeypatch, tmp_path, "a.ggml_device")
     for name, value in vulkan.ENVIRONMENT.items():

@@ -155,6 +155,7 @@ def test_a_pause_from_the_dashboard_is_seen_everywhere_and_its_cure_works(fleet,
     until(lambda: line_of("pet", run("kim", "status")).split()[1] == "ready")
 
 
+@pytest.mark.long
 def test_a_site_that_sleeps_is_shown_since_when_and_with_its_processor(fleet, tabs, run, tmp_path):
     if fleet.alive("ada"):
         fleet.leave("ada")

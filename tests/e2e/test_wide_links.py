@@ -2,9 +2,12 @@
 
 import time
 
+import pytest
+
 from tests.support.e2e.fleets import converged, site
 
 
+@pytest.mark.long
 def test_the_bandwidth_of_a_link_is_measured_by_a_burst_and_told_to_everybody():
     with converged([site("a"), site("b")]) as (_, client):
         deadline = time.monotonic() + 90

@@ -50,6 +50,7 @@ def test_a_site_that_never_answered_is_not_told():
     assert links.changed({"a": LinkReport.of(None, None, True, None)}, 0.0) is None
 
 
+@pytest.mark.long
 def test_restless_links_cost_no_more_than_their_budget():
     for sites in (2, 64, 490):
         links, spent = LinkPublisher("me"), 0

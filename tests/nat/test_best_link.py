@@ -106,9 +106,10 @@ def answer_through(fleet, job, fault, count):
     ("cable", "fault", "is_real"),
     [
         pytest.param(LINK_LOCAL, PULL, False, id="tiny"),
-        pytest.param(PRIVATE, MUTE, True, id="real", marks=pytest.mark.long),
+        pytest.param(PRIVATE, MUTE, True, id="real"),
     ],
 )
+@pytest.mark.long
 def test_a_job_takes_the_fast_link_unasked_and_survives_its_loss(internet, fleet, cable, fault, is_real):
     _, b = start(fleet, internet, cable)
     wait_for_choice(fleet)

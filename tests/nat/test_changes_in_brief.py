@@ -43,6 +43,7 @@ def test_a_hub_whose_own_name_is_loopback_in_its_hosts_file_is_open(world):
 
 
 @pytest.mark.parametrize("firewall", ["drop_udp", "refuse_connections"])
+@pytest.mark.in_ci("refuse")
 def test_a_site_dials_out_while_a_firewall_is_in_the_way(world, firewall):
     getattr(world.kim, firewall)(True)
     world.wait_until_kim_is(is_open=False)

@@ -19,6 +19,7 @@ from simulations.nat.calls import CallProcess
 from simulations.nat.fleet import NatFleet
 
 
+@pytest.mark.long
 def test_a_stale_invitation_leads_to_the_cluster_and_sites_meet_again_after_all_addresses_changed(internet, fleet):
     router = internet.router()
     desk, laptop, watcher = (router.machine() for _ in range(3))

@@ -23,7 +23,6 @@ KINDS = (
 HARD = {InternetAccess.SYMMETRIC, InternetAccess.UDP_BLOCKED}
 #: A punched pair and a relayed one. test_best_link.py has a direct pair.
 IN_EVERY_RUN = {
-    (InternetAccess.PORT_RESTRICTED, InternetAccess.PORT_RESTRICTED),
     (InternetAccess.PORT_RESTRICTED, InternetAccess.SYMMETRIC),
 }
 PAIRS = [

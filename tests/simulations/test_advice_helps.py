@@ -23,6 +23,7 @@ def follow_each_remedy(document):
     return len(found)
 
 
+@pytest.mark.long
 def test_the_remedies_of_a_generated_failure_help():
     assert follow_each_remedy(generated_failure(0)) > 1
 

@@ -31,13 +31,14 @@ LOST_RING = {
 }
 
 
-@pytest.mark.parametrize("seed", numbered(30, in_suite=2))
+@pytest.mark.parametrize("seed", numbered(30, in_suite=1))
 def test_a_seed_of_a_users_mesh_shows_nothing_unexpected(seed):
     outcome = play(draw_mesh(seed, 4, 45.0))
     assert not outcome.wrongs, f"python -m simulations --seed {seed} --sites 4 --seconds 45"
     assert outcome.figures["tokens"]
 
 
+@pytest.mark.long
 def test_seeds_draw_what_users_have():
     drawn = [draw_mesh(seed, 4, 45.0) for seed in range(12)]
     sites, jobs = ([entry for each in drawn for entry in each[key]] for key in ("sites", "jobs"))

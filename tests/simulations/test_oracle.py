@@ -158,6 +158,7 @@ GRAY = {
 
 
 @pytest.mark.parametrize("faults", GRAY.values(), ids=GRAY)
+@pytest.mark.in_ci(rows=3)
 def test_a_stall_is_found_during_a_gray_fault(faults, judge, stall_s):
     assert (WAIT in judge(regions(*faults))) == bool(stall_s)
 

@@ -231,6 +231,7 @@ def test_what_cannot_run_is_told_in_one_line():
         drilled({"sites": [{"name": "my pc", "devices": ["L4"]}], "jobs": [{"model": MODEL}]})
 
 
+@pytest.mark.long
 def test_the_command_reports_what_python_does_for_a_seed_and_exits_with_1(tmp_path):
     given = document({"lose": "fast"}, expect={"longest_pause": "1 s", "failed_requests": 0}, duration="8 s")
     given["jobs"][0]["name"] = "<i>chat"

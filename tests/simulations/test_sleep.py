@@ -460,6 +460,7 @@ def test_a_task_wakes_its_site_and_keeps_it_awake():
 
 
 @pytest.mark.parametrize("seed", [2])
+@pytest.mark.long
 def test_sites_sleep_and_budgets_hold_through_faults_and_failed_starts(seed):
     outcome = with_sleepers(seed, 3, 400.0).simulation().run()
     assert not outcome.wrongs and outcome.figures["wakes"]

@@ -100,6 +100,7 @@ def test_a_broken_invariant_is_shown_everywhere_and_fails_nothing():
     assert "&lt;b&gt;a obeyed" in sweep_page(sweep)
 
 
+@pytest.mark.long
 def test_the_command_judges_each_row_and_puts_the_worst_first(tmp_path):
     path, page = tmp_path / "mesh.json", tmp_path / "page.html"
     path.write_text(json.dumps(document()))

@@ -9,6 +9,7 @@ from tests.support.transport.harness import BACKENDS
 
 
 @pytest.mark.parametrize("name", BACKENDS)
+@pytest.mark.in_ci("tcp")
 def test_random_faults_end_in_time_and_deliver_nothing_wrong(name, monkeypatch):
     monkeypatch.setattr("transport.tcp.bulk_streams.WIDE_RTT_S", 0.0)  # `run` sets it for good, and this restores it
     found = run(name, 25, seed=1)

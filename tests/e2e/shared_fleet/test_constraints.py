@@ -80,12 +80,13 @@ def dequantised_tokens(folder, prompt, count):
     ("family", "method"),
     [
         ("deepseek_v4", "fp4"),
-        *(
-            pytest.param(*each, marks=pytest.mark.long)
-            for each in (("qwen2", "fp8"), ("qwen2", "act-order"), ("qwen3_moe", "awq"), ("gpt_oss", "mxfp4"))
-        ),
+        ("qwen2", "fp8"),
+        ("qwen2", "act-order"),
+        ("qwen3_moe", "awq"),
+        ("gpt_oss", "mxfp4"),
     ],
 )
+@pytest.mark.long
 def test_a_checkpoint_that_fits_only_packed_gives_its_tokens_in_two_stages(fleet, tmp_path, family, method):
     client = fleet.client
     checkpoint(tmp_path, family, method)
