@@ -21,8 +21,9 @@ KINDS = (
     InternetAccess.UDP_BLOCKED,
 )
 HARD = {InternetAccess.SYMMETRIC, InternetAccess.UDP_BLOCKED}
-#: A punched pair and a relayed one. test_best_link.py has a direct pair.
+#: A punched pair and a relayed one.
 IN_EVERY_RUN = {
+    (InternetAccess.PORT_RESTRICTED, InternetAccess.PORT_RESTRICTED),
     (InternetAccess.PORT_RESTRICTED, InternetAccess.SYMMETRIC),
 }
 PAIRS = [
