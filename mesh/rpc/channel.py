@@ -95,7 +95,8 @@ class Connection:
         self.rtt_s = rtt_s
         self._pings = pings
         self._closed = False
-        self._opening = threading.Lock()
+        # Ctrl-C can leave a lock held as its block begins, and the same thread then has to cancel its job.
+        self._opening = threading.RLock()
         self._channels: dict[Pings, grpc.Channel] = {}
         #: Channels to a peer that has changed since. Calls on them may continue.
         self._former_channels: list[grpc.Channel] = []

@@ -75,7 +75,7 @@ class LoopChannel:
         self._target = target
         self._options = options
         self._credentials = credentials
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # Ctrl-C can leave it held: see `Connection`
         self._is_closed = False
         self._threaded: grpc.Channel | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
