@@ -83,14 +83,16 @@ remove-torch: | $(VENV)/.created
 	@rm -f $(VENV)/.installed
 	$(BIN)/python -m pip uninstall --quiet --quiet --yes torch triton
 
-# PyTorch first and alone: with it in place the rest installs nothing of its size again. uv installs both in a
-# fraction of pip's time. It does not read pip's configuration, so pip takes over where only pip knows the way to an index.
+# uv takes a fraction of pip's time. It does not read pip's configuration, so pip takes over where only pip knows the
+# way to an index.
+install = $(BIN)/python -m uv pip install --quiet --python $(BIN)/python -c constraints.txt $(1) || \
+  $(BIN)/python -m pip install --quiet --no-compile -c constraints.txt $(1)
+
+# PyTorch first and alone: with it in place the rest installs nothing of its size again.
 $(VENV)/.installed: pyproject.toml constraints.txt | $(VENV)/.created
 	$(BIN)/python -m pip install --quiet --no-compile -c constraints.txt uv
-	$(BIN)/python -m uv pip install --quiet --python $(BIN)/python -c constraints.txt $(TORCH) || \
-	  $(BIN)/python -m pip install --quiet --no-compile -c constraints.txt $(TORCH)
-	$(BIN)/python -m uv pip install --quiet --python $(BIN)/python -c constraints.txt -e ".[$(EXTRAS)]" || \
-	  $(BIN)/python -m pip install --quiet --no-compile -c constraints.txt -e ".[$(EXTRAS)]"
+	$(call install,$(TORCH))
+	$(call install,-e ".[$(EXTRAS)]")
 	@echo $(TORCH) > $@
 
 $(MODEL)/.complete: scripts/fetch_small_model.py | $(VENV)/.installed
