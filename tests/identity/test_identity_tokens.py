@@ -16,7 +16,8 @@ from mesh.identity.errors import (
 )
 from mesh.identity.invitation import Invitation
 from mesh.identity.keys import new_key
-from mesh.identity.users.access import Access, read_key
+from mesh.identity.users.access import Access, read_key, read_proof, user_proof, without_secret
+from mesh.identity.users.proofs import NONCE_BYTES
 from mesh.identity.users.quota import Quota
 
 DAY = 86400.0
@@ -65,6 +66,21 @@ def test_a_site_that_passes_a_call_on_shows_the_proof_that_was_made_for_it(clust
             oslo.verify_behind(sites["rome"], shown, now)
         with pytest.raises(Damaged, match="another site"):
             oslo.verify_user(shown, now)
+
+
+@pytest.mark.parametrize("is_key", [False, True])
+def test_a_site_that_gets_a_forwarded_credential_cannot_use_it_at_the_site_that_was_called(cluster, is_key):
+    access, lima, now = cluster.authority.create_token("ada", "submit", cluster.now), cluster.join("lima"), cluster.now
+    oslo, read = cluster.oslo, read_key if is_key else read_proof
+    key = f"Bearer {access.api_key(lima.certificate.fingerprint, now)}"
+    header = key if is_key else user_proof(proof(access, lima, now))
+    whole, forwarded = read(header), read(without_secret(header))
+    site = oslo.verify_assertion(lima.assertion(oslo.certificate.fingerprint, now), now)
+    assert lima.verify_user(whole, now, is_key=is_key).name == "ada"
+    assert oslo.verify_behind(site, forwarded, now, is_key=is_key).name == "ada"
+    for stolen in (forwarded, whole[:1] + b"?" * NONCE_BYTES + forwarded):
+        with pytest.raises(Damaged, match="of ada, without its secret"):
+            lima.verify_user(stolen, now, is_key=is_key)
 
 
 def test_a_proof_is_good_for_minutes_and_made_once_for_the_calls_of_two(cluster):

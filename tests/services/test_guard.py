@@ -191,6 +191,18 @@ def member(tmp_path, ams):
     return cluster
 
 
+def test_what_a_site_forwards_of_a_users_key_does_not_open_that_site(world, tmp_path):
+    _, ams, _, _ = world
+    fra = member(tmp_path, ams)
+    key = "Bearer " + ams.authority.create_token("ada", "submit", NOW).api_key(
+        fra.identity.certificate.fingerprint, NOW
+    )
+    forwarded = fra.passing_on("ams", fra.authenticate(key), key).proof()
+    assert ams.authenticate(forwarded).name == "ada"
+    with pytest.raises(IdentityError, match="without its secret"):
+        fra.authenticate(forwarded[forwarded.index("Bearer ") :])
+
+
 def test_a_site_vouches_for_its_own_account_only_and_not_after_its_revocation(world, tmp_path):
     _, ams, _, _ = world
     proof = member(tmp_path, ams).passing_on("ams", LOCAL, "").proof()

@@ -32,7 +32,7 @@ from mesh.identity.marks import LOST_MARKS, MARKS
 from mesh.identity.policy import POLICY
 from mesh.identity.sealing import gossip_keys
 from mesh.identity.site import SiteIdentity
-from mesh.identity.users.access import ACCOUNT, BEARER, PEER, USER, peer_proof, read_key, read_proof
+from mesh.identity.users.access import ACCOUNT, BEARER, PEER, USER, peer_proof, read_key, read_proof, without_secret
 from mesh.identity.users.clocks import Clocks, rounded
 from mesh.identity.users.tokens import Principal
 from mesh.rpc.credentials import Credentials
@@ -135,7 +135,8 @@ class Cluster:
 
         The site itself vouches for its own OS account.
         """
-        own, shown = self.credentials(site), ACCOUNT if caller.kind == "local" else user.removeprefix(OF_TASK)
+        own = self.credentials(site)
+        shown = ACCOUNT if caller.kind == "local" else without_secret(user.removeprefix(OF_TASK))
         return replace(own, proof=lambda: f"{own.proof()} {shown}")
 
     def as_task(self, address: str, shown: Callable[[], str]) -> Credentials:

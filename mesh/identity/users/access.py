@@ -17,7 +17,7 @@ from mesh.identity.errors import Damaged
 from mesh.identity.keys import SECRET_BYTES, Entropy, PrivateKey, from_secret, secret_of
 from mesh.identity.layouts import CertificateDer, sized, unpack
 from mesh.identity.packing import from_text, to_text
-from mesh.identity.users.proofs import MAX_PROOF_BYTES, CredentialHolder
+from mesh.identity.users.proofs import MAX_PROOF_BYTES, CredentialHolder, split_secret
 from mesh.identity.users.tokens import KEY_PROOF, MAX_TOKEN_BYTES, USER_PROOF
 
 #: The prefix of access tokens of every format version.
@@ -72,12 +72,12 @@ class Access:
 
         Whoever has the API key can act as the user at that site, but cannot create another key.
         """
-        made = CredentialHolder(KEY_PROOF, self.key, self.token, self.anchor, entropy).prove(audience, now)
-        return to_text(KEY_PREFIX, made)
+        holder = CredentialHolder(KEY_PROOF, self.key, self.token, self.anchor, entropy, is_user=True)
+        return to_text(KEY_PREFIX, holder.prove(audience, now))
 
     def holder(self, entropy: Entropy = os.urandom) -> CredentialHolder:
         """Return the signer of this token's proofs of possession."""
-        return CredentialHolder(USER_PROOF, self.key, self.token, self.anchor, entropy)
+        return CredentialHolder(USER_PROOF, self.key, self.token, self.anchor, entropy, is_user=True)
 
 
 def user_proof(proof: bytes) -> str:
@@ -96,6 +96,13 @@ def read_proof(text: str) -> bytes:
         return base64.b64decode(text.removeprefix(PEER).removeprefix(USER), validate=True)
     except ValueError:
         raise Damaged("the credential of this call is not base64") from None
+
+
+def without_secret(header: str) -> str:
+    """The part of a user's `authorization` header that other sites may see. Raises Damaged."""
+    if header.startswith(BEARER):
+        return BEARER + to_text(KEY_PREFIX, split_secret(read_key(header))[1])
+    return user_proof(split_secret(read_proof(header))[1])
 
 
 def read_key(text: str) -> bytes:

@@ -2,6 +2,9 @@
 
 A credential (a site's certificate or a user's token) is public and signed by the authority. A proof is valid for a few
 minutes at one site. So nobody who sees it, including that site, can use it elsewhere.
+
+A user's proof also has a *secret*, whose hash is its signed nonce. The site that it was made for demands the secret,
+and forwards the proof without it. So a site that checks a forwarded proof cannot pose as the user at the first site.
 """
 
 from __future__ import annotations
@@ -24,6 +27,9 @@ SKEW_S = 300
 PROOF_S = 300
 MAX_PROOF_BYTES = 1400
 NONCE_BYTES = 16
+#: Begins a proof that has its secret. No msgpack begins with this byte.
+_WITH_SECRET = b"\xc1"
+_HASH_BYTES = sha256().digest_size
 #: Cached valid proofs, which save two signature checks for each call within five minutes.
 MAX_REMEMBERED = 4096
 
@@ -32,7 +38,7 @@ class _ProofBody(NamedTuple):
     credential: Annotated[bytes, sized(1, MAX_PROOF_BYTES)]
     audience: Fingerprint
     issued_s: Moment
-    nonce: Annotated[bytes, sized(NONCE_BYTES)]
+    nonce: Annotated[bytes, sized(NONCE_BYTES, _HASH_BYTES)]
     signature: Signature
 
 
@@ -53,7 +59,17 @@ class CredentialHolder:
     `context` separates the signatures of sites from those of users. Use from one thread at a time.
     """
 
-    def __init__(self, context: str, key: PrivateKey, credential: bytes, anchor: Anchor, entropy: Entropy) -> None:
+    def __init__(
+        self,
+        context: str,
+        key: PrivateKey,
+        credential: bytes,
+        anchor: Anchor,
+        entropy: Entropy,
+        *,
+        is_user: bool = False,
+    ) -> None:
+        self._is_user = is_user
         self._context = context
         self._key = key
         self._credential = credential
@@ -69,9 +85,11 @@ class CredentialHolder:
         held = self._made.get(audience)
         if held is not None and 0 <= now - held[0] < PROOF_S * 0.4:
             return held[1]
-        nonce, issued_s = self._entropy(NONCE_BYTES), int(now)
+        drawn, issued_s = self._entropy(NONCE_BYTES), int(now)
+        nonce = sha256(drawn).digest() if self._is_user else drawn
         message = _message(self._anchor, self._fingerprint, audience, issued_s, nonce)
         made = encode(_ProofBody(self._credential, audience, issued_s, nonce, sign(self._key, self._context, message)))
+        made = _WITH_SECRET + drawn + made if self._is_user else made
         self._made[audience] = (now, made)
         while len(self._made) > MAX_REMEMBERED:
             self._made.popitem(last=False)
@@ -95,16 +113,17 @@ class Checker[C: Credential]:
         self._read = read
         self._known: OrderedDict[bytes, tuple[C, int]] = OrderedDict()
 
-    def check(self, data: bytes, audience: bytes, now: float, own: str) -> tuple[C, int]:
+    def check(self, data: bytes, audience: bytes, now: float, own: str, *, is_forwarded: bool = False) -> tuple[C, int]:
         """Verify a proof for the site with the key fingerprint `audience`. Returns its credential and its Unix time.
 
-        `own` is this site's name, for errors. Raises Damaged, NotYetValid, Expired, and whatever `read` raises.
+        `own` is this site's name, for errors. A proof that `is_forwarded` by its audience needs no secret. Raises
+        Damaged, NotYetValid, Expired, and whatever `read` raises.
         """
         if type(data) is not bytes or len(data) > MAX_PROOF_BYTES:
             raise Damaged(f"{self._what}: wrong size")
-        digest = sha256(audience + data).digest()
+        digest = sha256(bytes([is_forwarded]) + audience + data).digest()
         known = self._known.get(digest)
-        credential, issued_s = self._checked(data, audience) if known is None else known
+        credential, issued_s = self._checked(data, audience, is_forwarded) if known is None else known
         age_s, who = now - issued_s, credential.holder
         if age_s < -SKEW_S:
             raise NotYetValid(f"{self._what}: the clock of {who} is {-age_s:.0f} s ahead of that of {own}")
@@ -116,16 +135,26 @@ class Checker[C: Credential]:
                 self._known.popitem(last=False)
         return credential, issued_s
 
-    def _checked(self, data: bytes, audience: bytes) -> tuple[C, int]:
-        what = self._what
-        credential_bytes, site, issued_s, nonce, signature = unpack(data, _ProofBody, what, MAX_PROOF_BYTES)
+    def _checked(self, data: bytes, audience: bytes, is_forwarded: bool) -> tuple[C, int]:
+        what, (secret, body) = self._what, split_secret(data)
+        credential_bytes, site, issued_s, nonce, signature = unpack(body, _ProofBody, what, MAX_PROOF_BYTES)
         credential = self._read(credential_bytes)  # signatures are checked last
         if not hmac.compare_digest(site, audience):
             raise Damaged(f"{what}: of {credential.holder}, made for another site")
         message = _message(self._anchor, credential.fingerprint, site, issued_s, nonce)
         if not verified(credential.public_key, self._context, message, signature):
             raise Damaged(f"{what}: {credential.holder} did not sign it")
+        needs_secret = len(nonce) == _HASH_BYTES and not is_forwarded
+        if (secret or needs_secret) and not hmac.compare_digest(sha256(secret).digest(), nonce):
+            raise Damaged(f"{what}: of {credential.holder}, without its secret")
         return credential, issued_s
+
+
+def split_secret(proof: bytes) -> tuple[bytes, bytes]:
+    """Return a proof's secret, which is empty if it has none, and the part that may be forwarded."""
+    start = len(_WITH_SECRET)
+    end = start + NONCE_BYTES
+    return (proof[start:end], proof[end:]) if proof.startswith(_WITH_SECRET) else (b"", proof)
 
 
 def _message(anchor: Anchor, maker: bytes, audience: bytes, issued_s: int, nonce: bytes) -> bytes:

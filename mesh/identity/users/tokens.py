@@ -190,7 +190,9 @@ class Users:
         `own` is this site's name. `through` is the name of the `audience` site, if it forwards the call. Raises
         IdentityError.
         """
-        token, issued_s = (self._keys if is_key else self._proofs).check(data, audience, now, own)
+        token, issued_s = (self._keys if is_key else self._proofs).check(
+            data, audience, now, own, is_forwarded=bool(through)
+        )
         if token.kind == "local":
             if through:
                 raise Damaged(f"proof of a user: the account of {own} calls {own} itself, not through {through}")
