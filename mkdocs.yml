@@ -71,6 +71,7 @@ nav:
       - design/inference.md
       - design/requests.md
       - design/recovery.md
+      - design/owners.md
       - design/workloads.md
       - design/alternatives.md
   - Benchmarks: benchmarks.md

@@ -563,6 +563,11 @@ class Plan:
         able = (each for each in self.standbys if each.stage == stage and (len(shards) == 1 or each.whole))
         return min(able, key=lambda each: (each.site == shards[0].site, each.whole is not None), default=None)
 
+    @property
+    def devices(self) -> frozenset[str]:
+        """The devices (`site/device`) of the first ring's shards."""
+        return frozenset(device_of(shard.key) for shard in self.shards)
+
     def promoted(self, lost: Collection[str]) -> Plan | None:
         """Replace lost shards by their standbys.
 

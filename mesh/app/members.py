@@ -17,6 +17,7 @@ from mesh.config import PeerConfig
 from mesh.daemon.host.weights.local_models import matches
 from mesh.daemon.jobs.protected import ProtectedJobs
 from mesh.daemon.network.device_entries import device_entries
+from mesh.daemon.network.loads import LOAD
 from mesh.daemon.network.presence import Presence, processor_name
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.registry import Registry
@@ -121,11 +122,11 @@ def ports_of(gossip: Gossip, site: str) -> str:
 async def watch_members(gossip: Gossip, registry: Registry, view: MeshView, presence: Presence) -> None:
     """Dispatch gossip's events until cancelled.
 
-    Jobs are notified of sites that are suspected, dead, gone or asleep, and the view of new link reports. Sites with an
-    incompatible release are logged.
+    Jobs are notified of sites that are suspected, dead, gone, drained or asleep, and the view of new link reports.
+    Sites with an incompatible release are logged.
     """
     logged: dict[str, str] = {}
-    with gossip.events(LINKS, RELEASE_KEY, POWER) as events:
+    with gossip.events(LINKS, LOAD, RELEASE_KEY, POWER) as events:
         async for event in events:
             presence.note(event.kind, event.site)
             reason = view.incompatibility(event.site) if event.key == RELEASE_KEY else None
@@ -134,6 +135,9 @@ async def watch_members(gossip: Gossip, registry: Registry, view: MeshView, pres
                 logger.warning("%s", reason)
             if (event.kind, event.key) == ("updated", LINKS):
                 view.links_published(event.site)
+            if event.key == LOAD and view.is_drained(event.site):
+                for coordinator in registry:
+                    coordinator.site_drained(event.site)
             if event.key == POWER and (power := read_power(gossip.entry(event.site, POWER))).is_asleep:
                 for coordinator in () if power.is_preempted else registry:
                     coordinator.site_sleeps(event.site)

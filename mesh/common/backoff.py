@@ -1,10 +1,7 @@
-"""Back-off between retries, a job's limit on consecutive failures, and the quarantine of lost sites. No I/O or
-clock.
-"""
+"""Back-off between retries, and a job's limit on consecutive failures. No I/O or clock."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from typing import Final
 
 #: The back-off after the second consecutive failure, and the maximum back-off.
@@ -15,10 +12,6 @@ SOUND_S: Final = 60.0
 #: Consecutive failures, without `SOUND_S` of service in between, that end a job. With their back-off they take at least
 #: a minute and a half.
 MAX_SETBACKS: Final = 10
-#: How long a lost site is not used. Each further loss within `REMEMBERED_S` doubles the time.
-QUARANTINE_S: Final = 30.0
-LONGEST_QUARANTINE_S: Final = 600.0
-REMEMBERED_S: Final = 3600.0
 
 
 class Backoff:
@@ -66,37 +59,3 @@ class Setbacks:
         """Reset the failure count and the back-off."""
         self.count = 0
         self._backoff.reset()
-
-
-class Quarantine:
-    """Recently lost sites that plans must avoid. The quarantine doubles with each repeated loss."""
-
-    def __init__(self) -> None:
-        self._lost: dict[str, list[float]] = {}
-
-    def lose(self, site: str, now: float) -> bool:
-        """Record the loss of a site. Returns whether it is a repeated loss within `REMEMBERED_S`."""
-        if site in self.sites(now):
-            return False  # a second report of the same loss
-        losses = self._lost.setdefault(site, [])
-        losses.append(now)
-        return len(losses) > 1
-
-    def pardon(self, sites: Collection[str]) -> None:
-        """Release these sites from quarantine and forget their earlier losses."""
-        for site in sites:
-            self._lost.pop(site, None)
-
-    def lost_s(self, now: float) -> dict[str, float]:
-        """Return site -> time of its last loss, for each quarantined site."""
-        return {site: self._lost[site][-1] for site in sorted(self.sites(now))}
-
-    def sites(self, now: float) -> frozenset[str]:
-        """The sites that plans must not use now."""
-        remembered = {site: [at for at in losses if now - at < REMEMBERED_S] for site, losses in self._lost.items()}
-        self._lost = {site: losses for site, losses in remembered.items() if losses}
-        return frozenset(site for site, losses in self._lost.items() if now - losses[-1] < _quarantine_s(len(losses)))
-
-
-def _quarantine_s(losses: int) -> float:
-    return min(LONGEST_QUARANTINE_S, QUARANTINE_S * 2.0 ** min(losses - 1, 10))

@@ -44,7 +44,7 @@ MIN_MARGIN_BYTES: Final = 2 << 30
 MAX_MARGIN_BYTES: Final = 20 << 30
 #: The `Piece.layer` of all that is outside a model's layers: headers, small files, the embedding and the LM head.
 REST: Final = -1
-#: Rule 7. It outlasts the trial of a move (`mesh.daemon.owner.planning.move_rules`).
+#: Rule 7. It outlasts the trial of a move (`mesh.daemon.owner.decision.move_rules`).
 FORMER_S: Final = 900.0
 #: Published figures keep this many binary digits, so they move in steps of 2 to 3 %.
 _DIGITS: Final = 6

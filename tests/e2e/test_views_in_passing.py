@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 GATED = """
 import pathlib, trio
 from mesh.daemon.host.service import PeerService
-from mesh.daemon.owner.rings.opening import ModelOpener
+from mesh.daemon.owner.planning.opening import ModelOpener
 from mesh.daemon.owner.rings.runner import RingRunner
 from mesh.errors import ModelError
 from mesh.gossip.membership import suspects

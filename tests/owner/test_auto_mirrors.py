@@ -9,8 +9,8 @@ import pytest
 import trio
 
 from mesh.daemon.jobs.model import ModelInfo
+from mesh.daemon.owner.decision import wanted
 from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.owner.rings import wanted
 from mesh.daemon.owner.succession.record import RecordedJob, pack_job
 from mesh.wire.v1 import peer_pb2
 from tests.support.owner.coordinators import request
@@ -146,7 +146,7 @@ async def test_the_mirror_goes_without_a_new_epoch(tmp_path, autojump_clock, cau
 
 
 async def test_a_mirror_that_is_forbidden_before_it_is_placed_never_comes(tmp_path, autojump_clock, monkeypatch):
-    monkeypatch.setattr(wanted, "STEADY_S", 12)
+    monkeypatch.setattr(wanted, "LONG_TEXT_S", 12)
     async with streaming(tmp_path) as (world, job, _):
         job.forbid_mirrors()
         await trio.sleep(10)

@@ -7,7 +7,7 @@ import trio
 
 from mesh.common.backoff import MAX_SETBACKS
 from mesh.daemon.jobs.peers import LoadedShard
-from mesh.daemon.owner.deployment.detours import BARRED_S, BUSY_S, COMPARE_S, LOOK_S, REST_S, STEADY_S, Detours
+from mesh.daemon.owner.deployment.detours import BARRED_S, BETTER_S, BUSY_S, COMPARE_S, LOOK_S, REST_S, Detours
 from mesh.daemon.owner.deployment.routes import ChannelPath
 from mesh.daemon.owner.planning.losses import MAX_ATTEMPTS
 from mesh.errors import DeadlineExceeded, PeerUnreachable, RequestError
@@ -18,7 +18,7 @@ from topology.snapshot import Link, Snapshot
 
 APART = frozenset(("a", "b"))
 #: What the mesh needs to be sure, and the looks at either end of it.
-SURE_S = STEADY_S + 2 * LOOK_S
+SURE_S = BETTER_S + 2 * LOOK_S
 
 
 def snapshot(via="", direct_s=0.1, leg_s=0.02, reachable=True):
@@ -57,7 +57,7 @@ def test_a_way_that_is_as_it_was_is_left_alone():
 
 def test_another_way_is_taken_once_it_has_been_better_for_a_while():
     first, move = looks(relayed(), snapshot(), 0, 100)[0]
-    assert first == STEADY_S
+    assert first == BETTER_S
     assert str(move) == "a - b directly"
     assert move.may_wait
 
@@ -71,28 +71,28 @@ def test_one_that_changes_from_look_to_look_is_not():
 
 def test_a_third_that_takes_the_place_of_the_second_has_to_prove_itself_anew():
     detours = relayed()
-    assert looks(detours, snapshot(via="d"), 0, STEADY_S - LOOK_S) == []
-    first, move = looks(detours, snapshot(), STEADY_S, 100)[0]
-    assert first == 2 * STEADY_S
+    assert looks(detours, snapshot(via="d"), 0, BETTER_S - LOOK_S) == []
+    first, move = looks(detours, snapshot(), BETTER_S, 100)[0]
+    assert first == 2 * BETTER_S
     assert move.pairs["a", "b"].via == ""
 
 
 def test_a_busy_job_is_moved_after_a_bounded_wait():
     waits = {now: move.may_wait for now, move in looks(relayed(), snapshot(), 0, 200)}
-    assert waits[STEADY_S + BUSY_S - LOOK_S]
-    assert not waits[STEADY_S + BUSY_S]
+    assert waits[BETTER_S + BUSY_S - LOOK_S]
+    assert not waits[BETTER_S + BUSY_S]
 
 
 def test_where_most_of_the_round_trip_is_saved_a_busy_job_does_not_wait():
     first, move = looks(relayed(), snapshot(direct_s=0.015), 0, 100)[0]
-    assert first == STEADY_S
+    assert first == BETTER_S
     assert not move.may_wait
     assert 2 * 0.02 + RELAY_COST_S - 0.015 > 0.02
 
 
 def test_a_way_in_use_that_is_said_to_be_cut_is_no_haste_while_it_carries_tokens():
     first, move = looks(relayed(""), snapshot(via="c", reachable=False), 0, 100)[0]
-    assert first == STEADY_S
+    assert first == BETTER_S
     assert move.may_wait
     assert str(move) == "a - b through c"
 

@@ -8,7 +8,8 @@ import trio
 
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.owner.planning.learning import CONFIRM_S, FORGET_S
+from mesh.daemon.owner.planning.learning import CONFIRM_S
+from mesh.daemon.owner.timing import OUTAGE_S
 from mesh.daemon.serving.pass_log import MEASURED, PassLog
 from tests.support.owner.job_fakes import SPEC, World, coordinator
 from topology.model import Drafting
@@ -56,7 +57,7 @@ async def test_measured_passes_replace_the_prediction_and_correct_later_plans_fo
         f"{MEASURED}40 ms a pass without drafts (8 ms computing)"
     ]
     assert (await ring.planning.plan(ring.info)).predicted.compute_ms > 1.5 * first.predicted.compute_ms
-    await trio.sleep(FORGET_S)
+    await trio.sleep(OUTAGE_S)
     ring.planning.learning.update()
     assert (await ring.planning.plan(ring.info)).predicted.compute_ms == pytest.approx(first.predicted.compute_ms)
 

@@ -5,8 +5,9 @@ from itertools import permutations
 
 import pytest
 
+from mesh.daemon.owner.decision.move_rules import LINK_REMEMBERED_S
 from mesh.daemon.owner.planning.links import MetLinks
-from mesh.daemon.owner.planning.move_rules import LINK_REMEMBERED_S, STEADY_S
+from mesh.daemon.owner.timing import STEADY_S
 from mesh.daemon.serving.pace import MeanPass
 from tests.support.topology.meshes import MIB, SMOL, cpu, site
 from topology import Link, Snapshot, partition

@@ -109,7 +109,7 @@ async def test_no_step_is_taken_to_make_room_if_it_would_cost_caches(ready, monk
     after = plan((0, 3, shard("b")), (3, 6, shard("c")))
     with nullcontext() if len(ready) == 2 else pytest.raises(Direct):
         step = await prepare_migration(
-            SimpleNamespace(plan=now, addresses={}), after, None, None, in_steps=True, must=True
+            SimpleNamespace(plan=now, addresses={}), after, None, None, in_steps=True, must=True, on_loaded=None
         )
         assert [span[:2] for span in spans(step.plan)] == [(0, 2), (2, 3), (3, 6)]
 
@@ -207,7 +207,7 @@ async def test_a_drain_in_steps_keeps_its_goal_while_that_can_be_reached(
         world.drained |= {chosen} if drained_too else set()
         return Migration(present.plan)
 
-    monkeypatch.setattr("mesh.daemon.owner.rings.maintenance.prepare_migration", in_two_steps)
+    monkeypatch.setattr("mesh.daemon.owner.rings.preparation.prepare_migration", in_two_steps)
     async with running(tmp_path, memory_bytes=2 * MEMORY) as world:
         await world.coordinator.job.wait_ready()
         world.drained |= set(world.coordinator.job.plan.sites)

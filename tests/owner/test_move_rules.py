@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from mesh.daemon.owner.planning.move_rules import SHUNNED_S, TRIAL_S, has_lost, pays
-from mesh.daemon.owner.planning.trials import Trials
+from mesh.daemon.owner.decision.move_rules import SHUNNED_S, TRIAL_S, has_lost, pays
+from mesh.daemon.owner.proposals.trials import Trials
 from mesh.daemon.owner.state.speed import RingSpeed, move_in_words
 from mesh.daemon.serving.pace import Pace, PaceLog
 from tests.support.topology.meshes import MIB, SMOL, cpu, mesh, site

@@ -3,10 +3,8 @@
 import pytest
 import trio
 
-from mesh.common.backoff import QUARANTINE_S
 from mesh.daemon.owner.figures import slowness
-from mesh.daemon.owner.planning.move_rules import STEADY_S
-from mesh.daemon.owner.rings.wanted import RETRY_S
+from mesh.daemon.owner.timing import AGAIN_S, RETRY_S, STEADY_S
 from mesh.errors import ModelError, PlanError
 from tests.support.owner.coordinators import ALL_NEEDED, MEMORY, expected, request, running, tokens_of
 from topology.explain.eviction import RunningJob
@@ -58,7 +56,7 @@ async def test_a_job_moves_back_only_to_a_clearly_better_site(tmp_path, autojump
         assert job.plan.sites == ("a",)
         world.drained.clear()
         world.peers["b"].dead = False
-        await trio.sleep(QUARANTINE_S + SOON_S)
+        await trio.sleep(AGAIN_S + SOON_S)
         assert job.plan.sites == (home,)
 
 
@@ -67,12 +65,12 @@ async def drained_after_a_restart(world):
     job = await settled(world)
     restarted = next(site for site in job.plan.sites if site != "a")
     world.peers[restarted].kill()
-    await trio.sleep(QUARANTINE_S / 3)
+    await trio.sleep(AGAIN_S / 3)
     assert job.is_ready and restarted not in job.plan.sites
     world.peers[restarted].dead = False
     drained = next(site for site in job.plan.sites if site != "a")
     world.drained.add(drained)
-    await trio.sleep(QUARANTINE_S / 3)
+    await trio.sleep(AGAIN_S / 3)
     return restarted, drained
 
 
@@ -91,7 +89,7 @@ async def test_a_recovery_takes_a_restarted_site_rather_than_give_up_a_constrain
         for _ in range(2):
             lost = next(site for site in job.plan.sites if site != "a")
             world.peers[lost].kill()
-            await trio.sleep(QUARANTINE_S / 3)
+            await trio.sleep(AGAIN_S / 3)
             assert job.is_ready and set(job.plan.sites) == set("abcd") - {lost}
             world.peers[lost].dead = False
 
@@ -108,7 +106,7 @@ async def test_a_job_does_not_get_slower_to_free_the_reserve(tmp_path, autojump_
         world.peers["b"].kill()
         await trio.sleep(10)
         world.peers["b"].dead = False
-        await trio.sleep(QUARANTINE_S + SOON_S)
+        await trio.sleep(AGAIN_S + SOON_S)
         assert (job.plan.sites, job.counter) == (("a", "c"), 2)
 
 

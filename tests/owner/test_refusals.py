@@ -153,13 +153,14 @@ async def test_each_wish_that_can_be_dropped_has_its_line(tmp_path, autojump_clo
     assert dropped(Constraints(), plan, rings=1) == ()
 
 
-def outrace(world, site):
+def outrace(world, site, after_s=0.0):
     """Another job takes all memory of a site just before this one's worker asks for it. Returns the refused epochs."""
     refused, prepare = [], world.peers[site].prepare
 
     async def refuse(request, progress):
         if refused and not world.held:
             return await prepare(request, progress)
+        await trio.sleep(after_s)
         refused.append(request.epoch.counter)
         world.held["other"] = (site, RunningJob("other", 0, {f"{site}/cpu0": world.memory_bytes}))
         raise PlanError(f"{site}/cpu0 has 0 B left")
@@ -189,11 +190,12 @@ async def test_a_requested_model_that_loses_the_race_waits_for_its_turn(tmp_path
 
 async def test_two_new_jobs_that_each_took_a_part_do_not_both_fail(tmp_path, autojump_clock):
     async with running(tmp_path, memory_bytes=ALL_NEEDED) as world:
-        job, refused = world.coordinator.job, outrace(world, "b")
+        job, refused = world.coordinator.job, outrace(world, "b", after_s=0.5)
         while not job.waiting:
             job.raise_if_ended()
             await job.changed()
         assert job.status().waiting_for == "memory at b/cpu0, which another job took first"
+        await trio.sleep(0.1)
         assert world.peers["a"].released == [(1, ())], "the other job may have this part now"
         world.held.clear()  # but it has backed out as well
         await job.wait_ready()

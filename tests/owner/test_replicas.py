@@ -4,10 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.owner.listing import joined, split
-from mesh.daemon.owner.ranking import (
-    CUT_OFF_S,
+from mesh.daemon.owner.decision.ranking import (
     Change,
     RingFacts,
     is_covered,
@@ -15,6 +12,9 @@ from mesh.daemon.owner.ranking import (
     may_rent_to_restore,
     ranked,
 )
+from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.listing import joined, split
+from mesh.daemon.owner.timing import PARTITION_S
 from mesh.daemon.serving.pace import Pace
 from mesh.daemon.serving.shares import RingFigures, answer_s, may_draw
 from tests.support.owner.job_fakes import World, coordinator
@@ -82,7 +82,7 @@ def test_a_move_for_speed_waits_for_a_ring_that_loads_but_not_for_one_that_is_st
 
 @pytest.mark.parametrize(
     ("silent_s", "is_provisional", "rents"),
-    [(None, False, True), (10, False, False), (CUT_OFF_S, False, True), (CUT_OFF_S, True, False)],
+    [(None, False, True), (10, False, False), (PARTITION_S, False, True), (PARTITION_S, True, False)],
 )
 def test_nothing_is_rented_for_redundancy_in_what_may_be_a_partition(silent_s, is_provisional, rents):
     assert may_rent_to_restore(silent_s=silent_s, is_provisional=is_provisional) == rents

@@ -9,14 +9,14 @@ import trio
 from mesh.common.backoff import (
     LONGEST_PAUSE_S,
     MAX_SETBACKS,
-    QUARANTINE_S,
     SOUND_S,
     Backoff,
-    Quarantine,
     Setbacks,
 )
-from mesh.daemon.owner.deployment.outcomes import DeployFailure, ShardFailed
+from mesh.daemon.owner.decision.suspicions import Suspicions
+from mesh.daemon.owner.deployment.outcomes import DeployFailure, RingLoss, ShardFailed
 from mesh.daemon.owner.planning.losses import MAX_REFUSALS, RingLosses
+from mesh.daemon.owner.timing import AGAIN_S
 from mesh.daemon.serving.manager import START_AGAIN_S
 from mesh.daemon.serving.quarantine import MAX_BREAKS, MAX_EXTERNAL_BREAKS, PROOF_TOKENS, count_break, startable
 from mesh.errors import JobFailed, RequestError, WorkerError, superseded
@@ -105,21 +105,19 @@ def test_setbacks_count_until_the_ring_has_served_for_a_while():
     ("error", "blamed"), [(WorkerError("lost"), {"a/gpu0"}), (superseded((1, "a"), (2, "b")), set())]
 )
 def test_only_a_worker_that_fails_by_itself_counts_against_its_device(error, blamed):
-    losses = RingLosses()
+    losses = RingLosses("j", Suspicions())
     for _ in range(MAX_REFUSALS):
         losses.note(DeployFailure(ShardFailed("a", error, "a/gpu0")), 0.0, excused=False)
     assert (losses.refusing_devices, bool(losses.refusing)) == (blamed, bool(blamed))
 
 
 def test_a_site_that_flaps_is_left_alone_for_longer_each_time():
-    quarantine = Quarantine()
-    assert not quarantine.lose("b", 0.0)
-    assert not quarantine.lose("b", 1.0)  # the same loss
-    assert quarantine.sites(QUARANTINE_S - 1) == {"b"}
-    assert quarantine.sites(QUARANTINE_S) == set()
-    assert quarantine.lose("b", 100.0)
-    assert quarantine.sites(100.0 + 2 * QUARANTINE_S - 1) == {"b"}
-    assert quarantine.sites(100.0 + 2 * QUARANTINE_S) == set()
+    losses, loss = RingLosses("j", Suspicions()), RingLoss("silent", frozenset("b"))
+    for now in (0.0, 1.0):  # the same loss
+        losses.note(loss, now, excused=False)
+    assert (losses.sites(AGAIN_S - 1), losses.sites(AGAIN_S)) == ({"b"}, set())
+    losses.note(loss, 100.0, excused=False)
+    assert (losses.sites(100.0 + 2 * AGAIN_S - 1), losses.sites(100.0 + 2 * AGAIN_S)) == ({"b"}, set())
 
 
 @pytest.mark.parametrize("index", [0, 20])
@@ -339,7 +337,7 @@ async def test_a_served_model_outlasts_workers_that_keep_dying_until_its_timeout
 
 
 def test_a_device_that_has_refused_stays_doubted_and_for_longer_each_time():
-    losses, refusal = RingLosses(), DeployFailure(ShardFailed("a", WorkerError("gone"), "a/gpu1"))
+    losses, refusal = RingLosses("j", Suspicions()), DeployFailure(ShardFailed("a", WorkerError("gone"), "a/gpu1"))
     for began_s, doubted_s in ((0.0, 600.0), (1000.0, 1200.0)):
         for _ in range(MAX_REFUSALS + 1):
             losses.note(refusal, began_s, excused=False)

@@ -8,7 +8,7 @@ import trio
 from mesh.daemon.jobs import peers
 from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
 from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.owner.planning.changes import STEADY_S
+from mesh.daemon.owner.timing import STEADY_S
 from mesh.errors import WorkerError
 from mesh.wire.v1 import peer_pb2
 from tests.support.owner.coordinators import expected, request, running, tokens_of

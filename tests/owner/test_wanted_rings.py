@@ -4,10 +4,9 @@ import math
 
 import pytest
 
-from mesh.daemon.owner.planning.demand import COOLDOWN_S, Demand
-from mesh.daemon.owner.rings.wanted import (
+from mesh.daemon.owner.decision.demand import COOLDOWN_S, Demand
+from mesh.daemon.owner.decision.wanted import (
     KEEP_S,
-    RETRY_S,
     STEADY_S,
     JobFacts,
     Kind,
@@ -18,6 +17,7 @@ from mesh.daemon.owner.rings.wanted import (
     SpareFacts,
     wanted,
 )
+from mesh.daemon.owner.timing import RETRY_S
 from topology import Constraints
 
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from mesh.daemon.owner.planning.sizing import STEADY_S
+from mesh.daemon.owner.planning.sizing import RESIZE_S
 from mesh.errors import PlanError, RequestError
 from mesh.protocol.advice import happening
 from mesh.wire.v1 import mesh_pb2
@@ -107,7 +107,7 @@ def test_a_later_job_gets_the_memory_and_the_first_one_gets_it_back(owner):
         with pytest.raises(RequestError, match=rf"holds {smaller.context}; the model allows 131072, but .* no room"):
             await answers(first, 120_000, 1)
         await second.cancel()
-        await trio.sleep(STEADY_S + 20)
+        await trio.sleep(RESIZE_S + 20)
         assert (await plan_of(first)).context == LONGEST
         assert not (await first.refresh()).recoveries
 
@@ -275,7 +275,7 @@ def test_a_context_grows_for_a_prompt_beside_a_running_answer_and_stays(other_gi
         await trio.sleep(3)
         assert (job.plan.context, len(job.plan.sites)) == (2048, 1)
         await during_an_answer(job, 30, 300, lambda: answers(job, tokens, 5))
-        await trio.sleep(3 * STEADY_S)
+        await trio.sleep(3 * RESIZE_S)
         status = await job.refresh()
         assert status.plan.context > tokens and len(status.plan.sites) == sites and not status.recoveries
 

@@ -10,8 +10,8 @@ from mesh.daemon.host import worker_cache
 from mesh.daemon.jobs import peers
 from mesh.daemon.jobs.fetch import nothing_to_fetch
 from mesh.daemon.network import calls
+from mesh.daemon.owner.decision import decide
 from mesh.daemon.owner.registry import Registry
-from mesh.daemon.owner.rings import race
 from mesh.errors import NO_SOURCE, ModelError
 from simulations.peers import peer
 from simulations.seeds.toy import with_weights
@@ -61,7 +61,7 @@ def test_survivors_keep_their_workers_for_as_long_as_the_replacement_fetches(mon
 
 def test_idle_survivors_outlast_their_timer_while_the_replacement_fetches(monkeypatch):
     monkeypatch.setattr(worker_cache, "IDLE_S", 10.0)
-    monkeypatch.setattr(race, "RENEW_S", 2.0)
+    monkeypatch.setattr(decide, "STEADY_S", 2.0)
     with heavy() as mesh:
         job = mesh.serve_on_a_and_b({"context": 2048, "concurrency": 1})
         survivors = [each for each in mesh.simulation.floor.workers if each.site == "a"]
@@ -74,8 +74,8 @@ def test_idle_survivors_outlast_their_timer_while_the_replacement_fetches(monkey
 
 
 def test_the_invariant_finds_a_job_that_ignores_a_return(monkeypatch):
-    monkeypatch.setattr(race, "goes_back", lambda *_, **__: False)
-    monkeypatch.setattr(race, "takes_rival", lambda *_: False)
+    monkeypatch.setattr(decide, "goes_back", lambda *_, **__: False)
+    monkeypatch.setattr(decide, "takes_rival", lambda *_: False)
     with heavy() as mesh:
         mesh.serve_on_a_and_b()
         mesh.begin("lose", 5, "b")

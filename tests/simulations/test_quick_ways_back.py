@@ -128,12 +128,12 @@ def test_a_waiting_ring_plans_again_as_soon_as_its_sites_have_another_relay():
 
 
 def test_a_dead_device_does_not_interrupt_the_transfer_to_its_replacement(caplog):
-    # The transfer ends within `REFUSED_S`, after which the device would rightly get another try.
+    # The transfer ends within a minute, after which the device would rightly get another try.
     devices, slow = {"a": ["2 x RTX 3090"], "b": ["2 x RTX 3090"]}, {name: {"line": "1.5 Gbit/s"} for name in "ab"}
     job = {"strategy": "tensor_parallelism", "weights_at": ["a"]}
-    with caplog.at_level("INFO", "mesh.daemon.owner.rings.race"):
+    with caplog.at_level("INFO", "mesh.daemon.owner.rings.runner"):
         seen = played(devices, {"lose": "a/gpu1"}, duration="10 s", job=job, site=slow, shards=2, stages=1)
-    assert served_on(seen) == [("a",), ("b",)] and "has its weights sooner at a" not in caplog.text
+    assert served_on(seen) == [("a",), ("b",)] and "gives up its load" not in caplog.text
 
 
 def test_a_group_that_needs_its_dead_gpu_fails_once_and_the_healthy_workers_stay(caplog):

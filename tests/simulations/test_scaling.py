@@ -7,8 +7,8 @@ import trio
 
 from mesh.daemon.jobs.rights import MEMBERS
 from mesh.daemon.owner import verification
+from mesh.daemon.owner.decision import demand
 from mesh.daemon.owner.deployment import eviction
-from mesh.daemon.owner.planning import demand
 from mesh.errors import JobCancelled, NotAllowed
 from mesh.identity.users.quota import Quota
 from simulations.peers.tokens import tokens_of

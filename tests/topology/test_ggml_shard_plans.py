@@ -9,7 +9,8 @@ import pytest
 
 from mesh.common.codec import decode, encode
 from mesh.daemon.jobs.progress import weight_sizes
-from mesh.daemon.owner.planning.changes import STEADY_S, Changes
+from mesh.daemon.owner.proposals.changes import Changes
+from mesh.daemon.owner.timing import STEADY_S
 from mesh.daemon.serving.pass_log import PassLog
 from mesh.protocol.assignment import assignments
 from tests.support.topology.ggml_shards import GBIT, MODEL, Q4, SHARDING, near, peer

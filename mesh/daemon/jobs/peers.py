@@ -217,6 +217,10 @@ class ClusterView(Protocol):
         """
         ...
 
+    def is_drained(self, site: str) -> bool:
+        """Whether a site has last said that it takes no work. The `recent` snapshot may not show that yet."""
+        ...
+
     def is_leaving(self, site: str) -> bool:
         """Whether a drained site will soon end its workers: it is paused, preempted or stopping."""
         ...

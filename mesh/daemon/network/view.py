@@ -427,6 +427,10 @@ class MeshView:
         except MALFORMED:
             return None
 
+    def is_drained(self, site: str) -> bool:
+        """See `ClusterView.is_drained`."""
+        return self._loads.of(site).get("drained") is True
+
     def is_leaving(self, site: str) -> bool:
         """See `ClusterView.is_leaving`."""
         load = self._loads.of(site)

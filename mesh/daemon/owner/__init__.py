@@ -3,11 +3,10 @@
 A submission passes through these, in order:
 
 1. `registry` checks it, and creates a `job` with its `coordinator`.
-2. `rings` runs one control loop for each of the job's pipelines, and `ranking` says which changes first.
-3. `planning` asks the planner for a plan.
+2. `decision` says what the job does next, and `rings` has that done.
+3. `proposals` finds the candidates to choose from, and `planning` asks the planner for them.
 4. `deployment` has the sites load their shards and connect them. One such deployment is an *epoch*.
-5. `requests` admits requests to the rings, and resumes them after a loss.
-6. `next_action` decides what follows when an epoch ends.
+5. `requests` configures the servers that admit requests to the rings.
 
 A job outlives its owner through `succession`, and a restart of the mesh through `restart`.
 """

@@ -2,12 +2,11 @@
 
 `registry` starts one `Coordinator` for each such job. The coordinator runs these tasks until the job ends:
 
-- `rings.runner` keeps one ring of workers serving the model, for each ring in `rings.job_rings`. A job starts with one
-  ring, and a submission's path continues there.
-- `rings.reconciler` starts and ends further rings, standbys and mirrors.
+- `rings.reconciler` asks `decision.decide` what the job does next, and has that done.
+- `rings.runner` runs the epochs of one ring, for each ring in `rings.job_rings`. A job starts with one ring, and a
+  submission's path continues there.
 - `rings.survival` says what a loss would cost, has spare copies made, and restores the job's goal.
 - `requests.job_traffic` configures the servers at which the job's requests arrive, and reads their figures.
-- `_publish_observed` tells watchers and other sites when the hosts report something new about the job's workers.
 
 The job fails when its last hope does: a ring that gives up while no other ring covers it. The base class, `Workload`,
 has what a served model shares with a training: cancelling, failing, and releasing the workers at the end.
@@ -18,7 +17,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final, Protocol
+from typing import Protocol
 
 import trio
 
@@ -28,19 +27,18 @@ from mesh.daemon.jobs.helpers import Helpers
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.quotas import Meter
-from mesh.daemon.owner.deployment.unused import end_excluded_workers
+from mesh.daemon.owner.context import Admit, JobContext
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.capacity import recovery_timeout_s
-from mesh.daemon.owner.planning.growth import ContextGrowth
+from mesh.daemon.owner.planning.opening import ModelOpener
 from mesh.daemon.owner.planning.planning import PlanningAids
 from mesh.daemon.owner.planning.waking import ModelSources
+from mesh.daemon.owner.proposals.growth import ContextGrowth
 from mesh.daemon.owner.requests.counters import RequestTotals
 from mesh.daemon.owner.requests.job_traffic import JobTraffic
 from mesh.daemon.owner.requests.ring_traffic import RingTraffic
 from mesh.daemon.owner.ring_state import RingState
-from mesh.daemon.owner.rings.context import Admit, JobContext
 from mesh.daemon.owner.rings.job_rings import JobRings
-from mesh.daemon.owner.rings.opening import ModelOpener
 from mesh.daemon.owner.rings.reconciler import Reconciler
 from mesh.daemon.owner.rings.runner import RingRunner
 from mesh.daemon.owner.rings.survival import SurvivalWatch
@@ -50,9 +48,6 @@ from mesh.errors import UNLOADED, JobCancelled, MeshError
 from topology import Plan
 
 logger = logging.getLogger(__name__)
-
-#: The time between two looks at what the hosts report.
-OBSERVE_S: Final = 1.0
 
 #: Prepares a job that was restored from disk, before its first ring runs: see `mesh.daemon.owner.restart.revival`.
 Revive = Callable[[OwnedJob, RingRunner], Awaitable[None]]
@@ -179,20 +174,10 @@ class Coordinator(Workload):
             self._reconciler = Reconciler(self._context, self.rings, nursery)
             self.rings.run(nursery, fail)
             nursery.start_soon(SurvivalWatch(self._context, self.rings).run)
-            nursery.start_soon(self._publish_observed)
-            nursery.start_soon(end_excluded_workers, self._context.view, self.job)
             try:
                 await self._reconciler.run()
             finally:
                 self._reconciler = None
-
-    async def _publish_observed(self) -> None:
-        published = self.job.observed
-        while True:
-            await trio.sleep(OBSERVE_S)
-            if published != (published := self.job.observe()):
-                self.job.notify()
-                self._on_change()
 
     # ---------------------------------------------------------------- for the job's rings (`JobControl`)
 
@@ -209,9 +194,9 @@ class Coordinator(Workload):
         await self.rings.vacate(ring, plan)
 
     def reconcile(self) -> None:
-        """Run a pass of the reconciler now, if the job is running."""
+        """Have the reconciler run a pass, if the job is running."""
         if self._reconciler is not None:
-            self._reconciler.reconcile()
+            self._reconciler.wake()
 
     async def can_reload(self) -> bool:
         """Check that the files of the model and its adapters were not replaced, and record the answer in the job."""
@@ -286,6 +271,11 @@ class Coordinator(Workload):
         """Continue each ring without a site that gossip reports as leaving (`announced`) or dead."""
         for runner in self.rings:
             runner.site_left(site, announced=announced)
+
+    def site_drained(self, site: str) -> None:
+        """Let the rings leave a site at once."""
+        if site in self.job.sites:
+            self.reconcile()
 
     def site_sleeps(self, site: str) -> None:
         """Take an idle job's rings off a site that has announced that it goes to sleep."""

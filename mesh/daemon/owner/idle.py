@@ -7,10 +7,11 @@ from typing import Final
 import trio
 
 from mesh.daemon.owner.job import MAX_KEEP_ALIVE_S, OwnedJob
+from mesh.daemon.owner.timing import TICK_S
 from mesh.daemon.owner.workload import Workload
 
 #: The minimum polling interval: a tiny `keep_alive_s` must not keep the daemon's loop busy.
-POLL_S: Final = 0.5
+POLL_S: Final = TICK_S / 2
 
 
 def is_pinned(job: OwnedJob) -> bool:

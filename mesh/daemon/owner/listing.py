@@ -43,3 +43,8 @@ def joined(rings: Sequence[Plan], *, asked: int | str | None = None) -> Plan:
 
 def _priced(plan: Plan, price_per_hour: float) -> Plan:
     return replace(plan, predicted=replace(plan.predicted, price_per_hour=price_per_hour))
+
+
+def ring_index(plan: Plan) -> str:
+    """The `Plan.index` of a plan's first ring."""
+    return replace(plan, replicas=()).index

@@ -53,6 +53,7 @@ from mesh.daemon.owner.planning.waking import ModelSources, fitting, shortfall
 from mesh.daemon.owner.requests.counters import RequestTotals
 from mesh.daemon.owner.rings.reconciler import MIRRORS_END_S
 from mesh.daemon.owner.shutdown import hand_over_or_end
+from mesh.daemon.owner.timing import FRESH_S
 from mesh.daemon.owner.workload import Workload
 from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.errors import JobNotFound, PeerUnreachable, PlanError, RequestError
@@ -73,7 +74,7 @@ MAX_PREVIEW_PLANS = 2
 #: The user of a job that exists only to preview a plan.
 _ANYBODY = User("")
 #: How long a successor may take to publish a job that was handed to it.
-PASSED_ON_S = 10.0
+PASSED_ON_S = 2 * FRESH_S
 
 #: Whether a job serves the files that `model` names now: see `mesh.daemon.host.weights.weights.SiteWeights.serves`.
 Serves = Callable[[str, OwnedJob], Awaitable[bool]]

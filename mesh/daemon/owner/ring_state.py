@@ -12,11 +12,12 @@ import trio
 
 from mesh.daemon.jobs.memory import Claimant, Purpose
 from mesh.daemon.jobs.progress import JobProgress, LoadProgress, ShardListener, SiteProgress, weight_sizes
-from mesh.daemon.owner import ranking
 from mesh.daemon.owner.crashes import CrashRecord
+from mesh.daemon.owner.decision import ranking
+from mesh.daemon.owner.decision.ranking import Change, Patience, RingFacts, ranked
+from mesh.daemon.owner.decision.suspicions import Suspicions
 from mesh.daemon.owner.lifecycle import Lifecycle
 from mesh.daemon.owner.listing import joined
-from mesh.daemon.owner.ranking import Change, RingFacts, ranked
 from mesh.daemon.owner.state.feedback import DeviceFeedback
 from mesh.daemon.owner.state.ownership import Ownership
 from mesh.daemon.owner.state.speed import RingSpeed
@@ -26,7 +27,7 @@ from mesh.protocol.job_states import TRANSITIONS, JobState
 from mesh.weights.locate import root_of, shown
 from mesh.wire.v1 import peer_pb2
 from topology.constraints import GOAL_KEYS, Constraints
-from topology.plan import FallbackMemory, Plan, Redundancy, device_of
+from topology.plan import FallbackMemory, Plan, Redundancy
 from topology.recovery.mirror_offer import PlacedMirror
 from topology.survival.rules import with_means
 
@@ -41,14 +42,6 @@ SCALED: Mapping[str, object] = {
     "priority": 0,
 }
 _STARTING = (JobState.PLANNING, JobState.FETCHING, JobState.LOADING)
-
-
-@dataclass(eq=False)
-class _Move:
-    """A move that a ring plans or makes, with the plan to move to if it has one."""
-
-    change: Change
-    target: Plan | None
 
 
 @dataclass(eq=False)
@@ -67,7 +60,7 @@ class RingState(Lifecycle):
     #: Whether it has had a loss that no mirror made up for.
     has_to_move: bool = False
 
-    #: See `mesh.daemon.owner.ranking` for these two.
+    #: See `mesh.daemon.owner.decision.ranking` for these two.
     is_placed: bool = False
     intact_share: float = 0.0
     #: The plan that was chosen for its next epoch, until that begins. A successor finds a former owner's `target` here.
@@ -80,12 +73,16 @@ class RingState(Lifecycle):
     fetched_in: int = 0
     #: Whether a mirror or a successor is taking over, with the KV caches of the ring's requests.
     is_failing_over: bool = False
+    #: See `RingFacts`.
+    is_interrupted: bool = False
+    move: Change | None = None
+    #: The plan to which it is moving, whose workers may be loading already.
+    target: Plan | None = field(default=None, repr=False)
 
     feedback: DeviceFeedback = field(default_factory=DeviceFeedback, repr=False)
     speed: RingSpeed = field(default_factory=RingSpeed, repr=False)
     standbys: StandbyState = field(default_factory=StandbyState)
     _background: list[LoadProgress] = field(default_factory=list, repr=False)
-    _moves: list[_Move] = field(default_factory=list, repr=False)
     _parsed: tuple[Constraints, Mapping[str, object], Constraints] | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
@@ -159,9 +156,25 @@ class RingState(Lifecycle):
 
     @property
     def facts(self) -> RingFacts:
-        """The ring as `mesh.daemon.owner.ranking` sees it."""
-        move = min((each.change for each in self._moves), default=None)
-        return RingFacts(self.id, self.is_ready, self.is_placed, self.is_scaled, self.intact_share, move)
+        """The ring as `mesh.daemon.owner.decision.ranking` sees it."""
+        return RingFacts(
+            self.id,
+            is_ready=self.is_ready,
+            is_placed=self.is_placed,
+            is_scaled=self.is_scaled,
+            intact_share=self.intact_share,
+            move=self.move,
+            has_served=self.has_served,
+            is_interrupted=self.is_interrupted,
+        )
+
+    @property
+    def patience(self) -> Patience:
+        """What the ring waits for instead of failing: see `ranking.patience`."""
+        job = self.job
+        return ranking.patience(
+            self.facts, job.ring_facts, has_served=job.has_served, outlasts_errors=job.outlasts_errors
+        )
 
     @property
     def is_covered(self) -> bool:
@@ -171,13 +184,7 @@ class RingState(Lifecycle):
     @property
     def devices(self) -> frozenset[str]:
         """The devices (`site/device`) on which the ring computes or is about to, or else did last."""
-        plans = self.plan, self.next_plan, *(move.target for move in self._moves)
-        return frozenset(device_of(shard.key) for plan in plans if plan is not None for shard in plan.shards)
-
-    @property
-    def target(self) -> Plan | None:
-        """The plan to which the ring is moving, whose workers may be loading already."""
-        return next((move.target for move in self._moves if move.target is not None), None)
+        return frozenset[str]().union(*(plan.devices for plan in (self.plan, self.next_plan, self.target) if plan))
 
     def place(self, plan: Plan) -> None:
         """Give the ring the devices of `plan` for its next epoch."""
@@ -193,21 +200,20 @@ class RingState(Lifecycle):
             self.is_placed, self.next_plan = False, None
             self.notify()
 
-    @contextmanager
-    def moving(self, change: Change, target: Plan | None = None) -> Iterator[None]:
-        """Count the ring as moving during the block, and keep its siblings off the devices of `target`."""
-        self._moves.append(move := _Move(change, target))
+    def begin_move(self, change: Change, target: Plan | None) -> None:
+        """Count the ring as moving, and keep its siblings off the devices of `target`."""
+        self.move = change
         if target is not None:
-            self.notify()  # its successors need to know
-        try:
-            yield
-        finally:
-            self._moves.remove(move)
+            self.retarget(target)
 
     def retarget(self, plan: Plan) -> None:
-        """Replace the `target` by the same plan with the names of the workers that load it."""
-        next(move for move in self._moves if move.target is not None).target = plan
-        self.notify()
+        """Set the `target`, or replace it by the same plan with the names of the workers that load it."""
+        self.target = plan
+        self.notify()  # its successors need to know
+
+    def end_move(self) -> None:
+        """Count the ring as staying where it is."""
+        self.move = self.target = None
 
     # ---------------------------------------------------------------- its epochs
 
@@ -300,6 +306,7 @@ class RingSet(Lifecycle):
     #: See `DeviceFeedback.faulty`.
     faulty_devices: dict[str, str] = field(default_factory=dict)
     crashes: CrashRecord = field(default_factory=CrashRecord, repr=False)
+    suspicions: Suspicions = field(default_factory=Suspicions, repr=False)
     #: The oldest first. The first ring that a job gets has the job's id.
     rings: tuple[RingState, ...] = field(default=(), repr=False)
     ownership: Ownership = field(default_factory=Ownership)
@@ -321,10 +328,11 @@ class RingSet(Lifecycle):
         return with_means(self.asked, self.redundancy)
 
     def constrain(self, **changes: object) -> None:
-        """Change some constraints, and remove those whose value is None. Raises ConstraintError."""
+        """Change some constraints, and remove those whose value is None. The rings follow. Raises ConstraintError."""
         changed = {key: value for key, value in {**self.constraints, **changes}.items() if value is not None}
         self.asked, self.constraints = Constraints.parse(changed), changed
         self.wanted = with_means(self.asked, self.redundancy)
+        self.notify()
 
     def equip(self, redundancy: Redundancy | None) -> None:
         """Set the means of the job's goal. Its rings and its reconciler follow."""
@@ -336,6 +344,11 @@ class RingSet(Lifecycle):
     def with_redundancy(self, plan: Plan) -> Plan:
         """A plan of the job with the present means of its goal, which the plan of a ring may predate."""
         return plan if plan.redundancy == self.redundancy else replace(plan, redundancy=self.redundancy)
+
+    @property
+    def outlasts_errors(self) -> bool:
+        """Whether the job waits and tries again after evictions and repeated errors."""
+        return False
 
     @property
     def names_users(self) -> bool:
@@ -356,7 +369,7 @@ class RingSet(Lifecycle):
 
     @property
     def context_may_grow(self) -> bool:
-        """Whether the job's context follows its requests: see `mesh.daemon.owner.planning.growth`."""
+        """Whether the job's context follows its requests: see `mesh.daemon.owner.proposals.growth`."""
         return self.plan is not None and self.plan.elastic is not None and self.wanted.context is None
 
     def claimant(self, purpose: Purpose) -> Claimant:
@@ -384,7 +397,7 @@ class RingSet(Lifecycle):
 
     @property
     def ring_facts(self) -> list[RingFacts]:
-        """The rings as `mesh.daemon.owner.ranking` sees them."""
+        """The rings as `mesh.daemon.owner.decision.ranking` sees them."""
         return [ring.facts for ring in self.rings]
 
     @property

@@ -8,13 +8,14 @@ from typing import Final
 import trio
 
 from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.timing import GOSSIP_S, TICK_S
 from mesh.daemon.owner.workload import Workload
 from topology.placement import may_change_owner
 
 #: How often to check whether a job is still busy.
-POLL_S: Final = 0.5
+POLL_S: Final = TICK_S / 2
 #: Within this time a site that has rejoined becomes a job's successor and receives its record.
-SYNC_S: Final = 4.0
+SYNC_S: Final = GOSSIP_S + TICK_S
 
 
 async def hand_over_or_end(

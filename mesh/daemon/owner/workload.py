@@ -12,6 +12,7 @@ import trio
 
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.timing import GOSSIP_S
 from mesh.errors import JobFailed, MeshError, RequestError
 from mesh.protocol.job_states import JobState
 
@@ -22,8 +23,6 @@ from mesh.daemon.owner.requests.job_traffic import JobTraffic
 
 logger = logging.getLogger(__name__)
 
-#: How long after a job's end other peers may still see its memory as in use. Gossip updates them within a second.
-FREED_S = 3.0
 
 #: Checks the submission of a job that serves no model: its program, its options, its user, the sites of the mesh, and a
 #: function that resolves a model's name for that user. Returns the job's name in listings, and its `WorkloadJob.work`.
@@ -75,6 +74,9 @@ class Workload(ABC):
     def site_left(self, site: str, *, announced: bool = True) -> None:
         """Continue the job without a site that gossip reports as leaving (`announced`) or dead, if the job uses it."""
 
+    def site_drained(self, site: str) -> None:  # noqa: B027 - most work looks for drains by itself
+        """React to the news that a site is drained."""
+
     def site_sleeps(self, site: str) -> None:  # noqa: B027 - most work keeps its sites awake
         """Prepare for the sleep of a site that has just announced it."""
 
@@ -124,7 +126,7 @@ class Workload(ABC):
     @property
     def frees_memory(self) -> bool:
         """Whether the job is ending, or ended so recently that other peers may not yet see its memory as free."""
-        return (self.job.ended or self.cancelled) and trio.current_time() < self._released_at + FREED_S
+        return (self.job.ended or self.cancelled) and trio.current_time() < self._released_at + GOSSIP_S
 
     def hand_over(self) -> None:
         """Stop coordinating the job, and leave its workers running for the next owner."""

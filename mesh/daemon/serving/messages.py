@@ -230,7 +230,7 @@ class Grow(Struct, frozen=True, tag=True):
 
 
 class MayHold(Struct, frozen=True, tag=True):
-    """Asks whether the job may come to hold a `context`: see `RingWaits.may_hold`."""
+    """Asks whether the job may come to hold a `context`: see `WokenPlans.may_hold`."""
 
     context: _Tokens
 

@@ -490,6 +490,9 @@ class World:
     def busy_devices(self):
         return frozenset()
 
+    def is_drained(self, site):
+        return site in self.drained
+
     def is_leaving(self, site):
         return False
 

@@ -20,7 +20,7 @@ MAX_LATE_S: Final = 4.0
 #: Tokens closer together than this belong to the same pass.
 BURST_S: Final = 0.002
 #: How often to check whether a reply has timed out.
-TICK_S: Final = 0.05
+STEP_S: Final = 0.05
 #: After this process was stalled itself, it gets this long to read the replies that arrived meanwhile.
 READING_S: Final = 0.25
 
@@ -71,10 +71,10 @@ class AnswerTimeout:
         self._checked_at = now
 
     def expired(self, now: float) -> bool:
-        """Whether the timeout has expired. Call this every `TICK_S`."""
+        """Whether the timeout has expired. Call this every `STEP_S`."""
         passed_s, self._checked_at = now - self._checked_at, now
-        if passed_s > 2 * TICK_S:
-            self._left_s = max(self._left_s - TICK_S, READING_S)
+        if passed_s > 2 * STEP_S:
+            self._left_s = max(self._left_s - STEP_S, READING_S)
         else:
             self._left_s -= passed_s
         return self._left_s <= 0

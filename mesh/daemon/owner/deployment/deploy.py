@@ -20,8 +20,7 @@ from __future__ import annotations
 import math
 import secrets
 import zlib
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from types import MappingProxyType
@@ -31,8 +30,7 @@ import trio
 
 from mesh.common.codec import encode
 from mesh.daemon.jobs.deadlines import CONNECT_DEADLINE_S
-from mesh.daemon.jobs.ids import job_of_ring
-from mesh.daemon.jobs.peers import ClusterView, LoadedShard, hosts_of, load_shard
+from mesh.daemon.jobs.peers import LoadedShard, load_shard
 from mesh.daemon.jobs.progress import LoadProgress, LoadStep, weight_sizes
 from mesh.daemon.owner.crashes import Crash
 from mesh.daemon.owner.deployment.detours import Move
@@ -48,8 +46,7 @@ from topology.model import PREFILL_CHUNK
 from topology.network.encodings import coded_bytes
 from topology.network.paths import carries
 from topology.placement import disk_sites
-from topology.plan import Plan, Shard, Standby, device_of
-from topology.survival.losses import site_of
+from topology.plan import Plan, Shard
 
 #: The name prefix of relayed channels.
 _RELAYED = b"~"
@@ -66,11 +63,9 @@ _LOCAL_BYTES_PER_S = 200e6
 class EpochSpec:
     """The parameters of a new epoch: what it reuses from the previous one. The default reuses nothing."""
 
-    #: The plan to deploy; None if the planner is to make one.
-    plan: Plan | None = None
     #: The change of paths that the epoch tries.
     move: Move | None = None
-    #: The reported state of all workers of `plan`, by worker. If set, the workers are not queried, and one call to each
+    #: The reported state of its plan's workers, by worker. If set, the workers are not queried, and one call to each
     #: peer deploys the plan: a fast failover.
     holdings: Mapping[str, LoadedShard] | None = None
     #: Whether channels that are still open are used again.
@@ -79,6 +74,15 @@ class EpochSpec:
     refused_counter: int = 0
     #: A worker (`site/device`) that is ended and started anew, even if the plan keeps it.
     restart_worker: str = ""
+    #: How a GPU group has failed that the job does without from now on. Its worker ends, and its site is told.
+    failed_group: Crash | None = None
+    #: Whether all former workers end, because they were loaded with the suspect of a crash.
+    ends_workers: bool = False
+
+    @property
+    def suspect(self) -> str:
+        """The worker (`site/device`) that ends in any case; empty if there is none."""
+        return self.failed_group.worker if self.failed_group else self.restart_worker
 
 
 class OpenChannels:
@@ -313,84 +317,6 @@ def _ring_assignments(live: LiveEpoch, spec: EpochSpec, draft: Assignment | None
     )
     assigned[first] = assigned[first].changed(link_row_s=max(row_times_s, default=0.0))
     return assigned
-
-
-async def release(
-    view: ClusterView,
-    former: Plan,
-    following: Plan | None,
-    *,
-    job: str,
-    epoch: peer_pb2.Epoch,
-    lost: Collection[str],
-    restart: str = "",
-    failed_group: Crash | None = None,
-    ends: bool = False,
-    all_rings: bool = False,
-) -> None:
-    """Release the workers of the plan `former` that the plan `following` does not use, and end the worker `restart`.
-
-    They become idle (`mesh.daemon.host.worker_cache`), unless this `ends` them and their ring's idle workers, or
-    those of `all_rings`. Best effort: their leases expire anyway. Sites that are `lost` or have no such worker are not
-    called. The site of a `failed_group` is told how that GPU group failed.
-    """
-    kept = {} if following is None else {worker.key: worker for worker in _workers(following)}
-    for key in (restart, *_split_groups(former, following or former)):
-        kept.pop(key, None)
-    sites = {worker.site for worker in _workers(former) if worker.key not in kept}
-    for site in hosts_of(view, name := job_of_ring(job)) if ends else ():
-        if (term := view.terms(site).get(name)) and term.holder == epoch.owner:  # a rival's workers may serve
-            sites.add(site)
-    request = peer_pb2.ReleaseRequest(job=job, epoch=epoch, ends=ends, all_rings=all_rings)
-    await release_at(view, sites.difference(lost), request, kept.values(), suspect=restart, failed_group=failed_group)
-
-
-def _split_groups(former: Plan, following: Plan) -> list[str]:
-    """The workers of GPU groups that `following` dissolves, and that hold a GPU which another worker needs."""
-    needed = {device_of(worker.key) for worker in following.workers}
-    old, new = ({tuple(s.key for s in each.shards) for each in p.stages if each.is_group} for p in (former, following))
-    return [worker for worker, *members in old - new if needed.intersection(map(device_of, members))]
-
-
-async def release_unused(view: ClusterView, plan: Plan, *, job: str, epoch: peer_pb2.Epoch) -> None:
-    """Release a ring's unused workers at the sites of `plan`, such as those of an abandoned migration. Best effort.
-
-    Their leases do not expire, because the owner is subscribed to those sites.
-    """
-    request = peer_pb2.ReleaseRequest(job=job, epoch=epoch)
-    await release_at(view, {worker.site for worker in _workers(plan)}, request, _workers(plan))
-
-
-async def release_at(
-    view: ClusterView,
-    sites: Iterable[str],
-    request: peer_pb2.ReleaseRequest,
-    kept: Collection[WorkerLocation] = (),
-    *,
-    suspect: str = "",
-    failed_group: Crash | None = None,
-) -> None:
-    """Send a `request` to each of the `sites`, with those of the other arguments' workers that are there.
-
-    Errors are ignored.
-    """
-
-    async def call(site: str) -> None:
-        own = peer_pb2.ReleaseRequest(keep=[worker.device for worker in kept if worker.site == site])
-        own.MergeFrom(request)
-        own.suspect = suspect.partition("/")[2] if site_of(suspect) == site else ""
-        if failed_group is not None and site_of(failed_group.worker) == site:
-            own.failed_group, own.group_failure = failed_group.worker.partition("/")[2], failed_group.cause
-        with suppress(MeshError):  # gone or leaving: nobody subscribes to its workers any more
-            await view.peer(site).release(own)
-
-    async with trio.open_nursery() as nursery:
-        for site in sorted(sites):
-            nursery.start_soon(call, site)
-
-
-def _workers(plan: Plan) -> list[Shard | Standby]:
-    return [*plan.workers, *plan.standbys]
 
 
 async def on_all(

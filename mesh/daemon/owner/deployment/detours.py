@@ -23,27 +23,28 @@ import trio
 from mesh.common.backoff import Backoff
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.deployment.routes import PREFERENCE, ChannelPath, Pair, Routes
+from mesh.daemon.owner.timing import AGAIN_S, MEMORY_S, OUTAGE_S, STEADY_S, TICK_S
 from mesh.errors import MeshError
 from topology.network.relays import round_trip_s
 from topology.snapshot import Snapshot
 
 #: How often a job checks its paths, and for how long another path must have been better: four checks, while the network
 #: model is updated every two seconds (`mesh.daemon.network.view.RELAYS_S`).
-LOOK_S: Final = 2.0
-STEADY_S: Final = 6.0
+LOOK_S: Final = 2 * TICK_S
+BETTER_S: Final = 3 * LOOK_S
 #: How long a busy job waits for an idle moment.
-BUSY_S: Final = 60.0
+BUSY_S: Final = STEADY_S
 #: A busy job does not wait if the change saves both this share of the round trip and this much time: a change that
 #: costs two seconds then pays off after a hundred tokens.
 LARGE: Final = 0.5
 LARGE_S: Final = 20e-3
 #: After a change that requests had to wait for, there is no other such change for this long.
-REST_S: Final = 120.0
+REST_S: Final = 2 * STEADY_S
 #: A path that failed is not tried again for this long.
-BARRED_S: Final = 600.0
+BARRED_S: Final = OUTAGE_S
 #: The first and the longest pause before transports that nobody has compared are compared again.
-COMPARE_S: Final = 15.0
-LONGEST_COMPARE_S: Final = 3600.0
+COMPARE_S: Final = AGAIN_S / 2
+LONGEST_COMPARE_S: Final = MEMORY_S
 
 
 #: See `ClusterView.interfaces`.
@@ -109,7 +110,7 @@ class Detours:
     def look(
         self, snapshot: Snapshot, now: float, interfaces: Interfaces = lambda *_: frozenset(), *, is_stuck: bool = False
     ) -> Move | None:
-        """Propose rerouting the ring over network paths that have been better for `STEADY_S`; None if there are
+        """Propose rerouting the ring over network paths that have been better for `BETTER_S`; None if there are
         none. The ring `is_stuck` if it has requests, and none has had a token since the last look.
         """
         kept = self.kept(now)
@@ -128,11 +129,11 @@ class Detours:
             pair: former if (former := self._since.get(pair)) and former[0] == to.via else (to.via, now)
             for pair, to in better.items()
         }
-        due = {pair: to for pair, to in better.items() if now - self._since[pair][1] >= STEADY_S}
+        due = {pair: to for pair, to in better.items() if now - self._since[pair][1] >= BETTER_S}
         if not due:
             return None
         waited_s = now - min(self._since[pair][1] for pair in due)
-        hurry = waited_s >= STEADY_S + BUSY_S or any(to.large for to in due.values())
+        hurry = waited_s >= BETTER_S + BUSY_S or any(to.large for to in due.values())
         return Move(due, may_wait=now < self._rest_s or not hurry)
 
 

@@ -12,14 +12,15 @@ from mesh.daemon.jobs.deadlines import DISPLACE_DEADLINE_S
 from mesh.daemon.jobs.memory import Claim, Claimant, Purpose
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.ring_state import RingState
+from mesh.daemon.owner.timing import STEADY_S, TICK_S
 from mesh.errors import DeadlineExceeded, MeshError, RequestError
 from mesh.wire.v1 import peer_pb2
 
 logger = logging.getLogger(__name__)
 
 #: How long a new job waits for a model that nobody holds to finish its answers, and how often it asks.
-FINISH_S: Final = 180.0
-POLL_S: Final = 0.5
+FINISH_S: Final = 3 * STEADY_S
+POLL_S: Final = TICK_S / 2
 
 
 class Eviction:

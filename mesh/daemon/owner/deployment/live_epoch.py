@@ -30,13 +30,14 @@ import trio
 
 from mesh.daemon.jobs.peers import ClusterView, LoadedShard
 from mesh.daemon.owner.crashes import Crash
-from mesh.daemon.owner.deployment.deadlines import TICK_S, AnswerTimeout, TokenDeadline
+from mesh.daemon.owner.deployment.deadlines import STEP_S, AnswerTimeout, TokenDeadline
 from mesh.daemon.owner.deployment.failure_detector import CHECK_S, REPORT_TIMEOUT_S, STALL_S, FailureDetector
 from mesh.daemon.owner.deployment.holdings import Holdings
 from mesh.daemon.owner.deployment.outcomes import DeployFailure, Loss, PlannedEnd, RingLoss, ShardFailed
 from mesh.daemon.owner.recovery import Detection
 from mesh.daemon.owner.requests.ring_traffic import Resumed, RingTraffic, first_site
 from mesh.daemon.owner.ring_state import RingState, wire_epoch
+from mesh.daemon.owner.timing import CALL_S, GLANCE_S
 from mesh.daemon.serving.messages import Suspicion
 from mesh.errors import DeadlineExceeded, MeshError, PeerBusy, PeerUnreachable, WorkerError, is_fenced
 from mesh.protocol.sequences import PREFIX
@@ -45,13 +46,8 @@ from topology import Plan
 
 logger = logging.getLogger(__name__)
 
-#: The timeout of one ping. How long a peer may take before it counts as lost is `FailureDetector.answer_s`, at most
-#: this.
-PING_DEADLINE_S = 2.0
-#: A refused or broken connection is retried once after this delay.
-PING_RETRY_S = 0.25
 #: How long after a worker's neighbour has missed it the report of its death may still arrive.
-DEATH_REPORT_S = 1.0
+DEATH_REPORT_S = CALL_S / 2
 
 
 class Symptom(StrEnum):
@@ -390,7 +386,7 @@ class LiveEpoch:
             while not timeout.expired(trio.current_time()):
                 if self._site_detector.reported_since(site, sent_at) or site in self._replaceable_sites():
                     break
-                await trio.sleep(TICK_S)
+                await trio.sleep(STEP_S)
             nursery.cancel_scope.cancel()
         return answered is True or self._site_detector.reported_since(site, sent_at)
 
@@ -399,7 +395,7 @@ class LiveEpoch:
         has_failed_once = False
         while True:
             try:
-                await self.view.peer(site).ping(PING_DEADLINE_S, late=late)
+                await self.view.peer(site).ping(CALL_S, late=late)
                 return True
             except PeerBusy:
                 return True
@@ -410,7 +406,7 @@ class LiveEpoch:
                 if is_lost or not isinstance(error, PeerUnreachable):
                     return False
             has_failed_once = True
-            with trio.move_on_after(PING_RETRY_S):  # shorter if its event stream ends, which confirms the loss
+            with trio.move_on_after(GLANCE_S):  # shorter if its event stream ends, which confirms the loss
                 while site not in self._streams_ended:
                     await self._any_stream_ended.wait()
 

@@ -1,10 +1,10 @@
-"""Live migration of a serving ring. `mesh.daemon.owner.planning.moves` decides when to migrate.
+"""Live migration of a serving ring. `mesh.daemon.owner.decision.decide` says when to migrate.
 
 The next plan's new layers are loaded while the ring serves: by its own workers if they keep their current layers
 (`mesh.daemon.owner.deployment.layer_migration`), else by standbys (`mesh.daemon.owner.deployment.standbys`). The new
 layers mirror the ring until their KV caches are filled, and the next ring's channels are opened. Only then does the
 epoch end. So requests wait only for the owner's calls and for their last positions to be computed. If a new worker is
-lost before that, the ring serves on (`mesh.daemon.owner.deployment.readiness`).
+lost before that, the ring serves on.
 
 A new stage takes its inputs from the stage of the ring that ends where it begins, or else from the new stage before it.
 Some stages cannot catch up, for example without the memory to load beside the ring. The ring then finishes its answers
@@ -31,9 +31,10 @@ from mesh.daemon.owner.deployment.deploy import ShardChannel, shard_channels
 from mesh.daemon.owner.deployment.intermediate_plans import memory_freeing_step, partial_step
 from mesh.daemon.owner.deployment.layer_migration import inputs, migrate_layers, needs_inputs, tapped
 from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
-from mesh.daemon.owner.deployment.readiness import LOOK_S, NewWorkers, is_urgent, with_reported_standbys
+from mesh.daemon.owner.deployment.readiness import NewWorkers, is_urgent, with_reported_standbys
 from mesh.daemon.owner.deployment.standbys import Addresses, Standbys, spare
 from mesh.daemon.owner.requests.ring_traffic import RingTraffic
+from mesh.daemon.owner.timing import GLANCE_S, OUTAGE_S
 from mesh.daemon.serving.messages import LiveRequest
 from mesh.errors import MeshError
 from mesh.protocol.assignment import assignments
@@ -48,7 +49,7 @@ logger = logging.getLogger(__name__)
 #: A ring does not wait for its answers if computing their texts again takes no longer than this.
 SHORT_PAUSE_S: Final = 1.0
 #: The longest that a ring waits for its answers before it moves.
-FINISH_S: Final = 1800.0
+FINISH_S: Final = 3 * OUTAGE_S
 
 
 class Migration(NamedTuple):
@@ -66,11 +67,12 @@ async def prepare_migration(
     *,
     in_steps: bool,
     must: bool,
+    on_loaded: Callable[[], None],
 ) -> Migration:
     """Preload the new shards of `following`, which tasks in `nursery` keep alive, and let them catch up with the ring.
 
-    Their workers are added to `new`. The result is of no use if one of those is missing afterwards. If a device lacks
-    the memory for both its old and new layers, `in_steps` returns an intermediate plan. Otherwise that device loads its
+    Their workers are added to `new`, and `on_loaded` is called once all have loaded or failed. If a device lacks the
+    memory for both its old and new layers, `in_steps` returns an intermediate plan. Otherwise that device loads its
     layers at the switch. Only a ring that `must` move counts on the memory of jobs that it would evict.
     """
     plan = present.plan
@@ -103,14 +105,9 @@ async def prepare_migration(
     step = partial_step(plan, beside_it, ready) if late and in_steps else None
     here = dict(zip((s.key for s in beside_it.shards), following.shards, strict=True))
     step = step or _with_slots(beside_it, lambda shard: here[shard.key].device if shard.key in late else shard.device)
-    caught_up: set[str] = set()
-
-    async def connect() -> None:
-        caught_up.update(await _catch_up(present, coming, addresses, loaded))
-        await _connect_ahead(present, step, addresses)
-
-    if not new.missing():
-        await first_of(connect, new.wait_missing)
+    on_loaded()
+    caught_up = await _catch_up(present, coming, addresses, loaded)
+    await _connect_ahead(present, step, addresses)
     return Migration(step, _cold(plan, step, migrated, caught_up))
 
 
@@ -134,7 +131,7 @@ async def finish_answers(live: LiveEpoch, migration: Migration) -> None:
                 if time_left_s(live.plan, serving.live) < pause_s:
                     awaited = _names(serving)
                     serving.hold_back(True)
-                await trio.sleep(LOOK_S)
+                await trio.sleep(GLANCE_S)
     finally:
         serving.hold_back(False)
 
@@ -219,7 +216,7 @@ def taken_over_by_mirrors(live: LiveEpoch, standbys: Collection[str] = ()) -> Pl
 async def wait_urgent(view: ClusterView, plan: Plan) -> None:
     """Wait until `is_urgent`. The caller sets the timeout."""
     while not is_urgent(view, plan):  # noqa: ASYNC110 - the view has no event for it
-        await trio.sleep(LOOK_S)
+        await trio.sleep(GLANCE_S)
 
 
 def _cold(plan: Plan, step: Plan, migrated: Collection[str], caught_up: Collection[str]) -> frozenset[str]:

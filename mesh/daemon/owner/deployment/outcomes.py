@@ -1,10 +1,9 @@
-"""The ways in which an epoch of a ring ends. `mesh.daemon.owner.next_action` decides what follows each.
+"""The ways in which an epoch of a ring ends. `mesh.daemon.owner.proposals.at_hand` has the candidates after a failure.
 
 | outcome | when | what happened |
 |---|---|---|
-| `PlanChange` | serving or deploying | the ring migrates, or its KV caches change their size |
-| `PathChange` | serving | two of its sites have a better path to each other |
-| `SiteAsleep` | serving | one of its sites goes to sleep, and it has no requests |
+| `PlannedEnd` | serving or deploying | `mesh.daemon.owner.decision.decide` has chosen another candidate |
+| `PlanChange` | deploying | a shard could not be brought up, but may be with smaller KV caches or without its drafts |
 | `RingLoss` | serving | a site, a worker or a channel was lost |
 | `DeployFailure` | deploying | a shard could not be brought up |
 | `StaleHoldings` | deploying | a fast failover was refused, though every site answers |
@@ -14,7 +13,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from mesh.daemon.owner.deployment.detours import Move
 from mesh.errors import MeshError
 from topology import Plan
 
@@ -30,24 +28,15 @@ class ShardFailed(MeshError):
 
 
 @dataclass(frozen=True, slots=True)
+class PlannedEnd:
+    """The outcome of an epoch that was ended on purpose."""
+
+
+@dataclass(frozen=True, slots=True)
 class PlanChange:
-    """A planned end of an epoch: the ring continues with another plan."""
+    """The outcome of a deployment that has failed, and that needs less with this plan."""
 
     plan: Plan
-
-
-@dataclass(frozen=True, slots=True)
-class PathChange:
-    """A planned end of an epoch: the same ring continues over other network paths."""
-
-    move: Move
-
-
-@dataclass(frozen=True, slots=True)
-class SiteAsleep:
-    """A planned end of an epoch: the job plans without a site that goes to sleep, or sleeps too."""
-
-    site: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +94,5 @@ class StaleHoldings:
     shard: ShardFailed
 
 
-PlannedEnd = PlanChange | PathChange | SiteAsleep
 Loss = RingLoss | DeployFailure
-EpochOutcome = PlannedEnd | Loss | StaleHoldings
+Failure = Loss | PlanChange | StaleHoldings

@@ -3,27 +3,20 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from functools import partial
-from typing import Final
 
 import trio
 
-from mesh.common.concurrency import first_of
 from mesh.daemon.jobs.drafts import FILES
 from mesh.daemon.jobs.peers import ClusterView, load_shard
-from mesh.daemon.jobs.progress import ShardListener
+from mesh.daemon.jobs.progress import LoadProgress, LoadStep, ShardListener, weight_sizes
 from mesh.daemon.owner.deployment.deploy import on_all, pack
 from mesh.daemon.owner.ring_state import RingState, wire_epoch
 from mesh.protocol.assignment import Assignment, assignments
 from mesh.weights.locate import shown
 from mesh.wire.v1 import peer_pb2
-from topology.placement import placement
 from topology.plan import Plan, Shard
-from topology.snapshot import Snapshot
-
-#: How often a fetch beside a serving ring checks that it is still wanted.
-LOOK_S: Final = 1.0
 
 
 def changed_shards(plan: Plan, present: Plan, sites: Collection[str]) -> list[Shard]:
@@ -69,29 +62,21 @@ async def prefetch(
     await on_all(by_key, fetch, math.inf, "fetching its weights")  # progress renews each shard's deadline
 
 
-async def prefetch_beside(
-    view: ClusterView, ring: RingState, plan: Plan, is_wanted: Callable[[], bool], draft: Assignment | None
-) -> bool:
-    """Fetch the weights of a ring's next `plan` while the ring serves. Raises ShardFailed.
+async def prefetch_first(view: ClusterView, ring: RingState, plan: Plan, sites: Collection[str]) -> LoadProgress:
+    """Fetch what these sites lack of the plan that a ring waits for, and show the progress. Raises ShardFailed."""
+    progress = LoadProgress(ring.owner, weight_sizes(plan), trio.current_time)
 
-    Returns False as soon as the plan is no longer wanted, or one of its sites is lost or drained.
-    """
+    def report(key: str, done: int, total: int, step: LoadStep = LoadStep.LOADING) -> None:
+        progress.report(key, done, total, step)
+        ring.set_progress(progress.snapshot())
+
+    await prefetch(view, ring, plan, [each for each in plan.shards if each.site in sites], report)
+    return progress
+
+
+async def prefetch_beside(view: ClusterView, ring: RingState, plan: Plan, draft: Assignment | None) -> None:
+    """Fetch the weights of a ring's next `plan` while the ring serves. Raises ShardFailed."""
     assert ring.plan is not None, "a ring that serves has a plan"
-    shards = changed_shards(plan, ring.plan, [site.name for site in view.snapshot().sites if site.disk])
-
-    async def fetch() -> bool:
+    if shards := changed_shards(plan, ring.plan, [site.name for site in view.snapshot().sites if site.disk]):
         with ring.in_background(plan) as report:
             await prefetch(view, ring, plan, shards, report, draft=draft)
-        return True
-
-    def is_usable(snapshot: Snapshot) -> bool:
-        return placement(snapshot, ring.wanted, ring.owner).weights.issuperset(plan.sites)
-
-    async def watch() -> bool:
-        while True:
-            await trio.sleep(LOOK_S)
-            # The cached snapshot may be from before a site woke.
-            if not (is_wanted() and (is_usable(view.recent()) or is_usable(view.snapshot()))):
-                return False
-
-    return not shards or await first_of(fetch, watch)

@@ -1,38 +1,22 @@
-"""Whether hosts report the workers that a ring is about to rely on: those of a move, and its standbys.
-
-A serving ring stops only for a plan whose new workers are all reported ready. `NewWorkers` has the two exceptions.
-"""
+"""Whether hosts report the workers that a ring is about to rely on: those of a move, and its standbys."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import Final
-
-import trio
 
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.errors import MeshError, PlanError
 from topology.plan import Plan, Standby, device_of
-from topology.survival.losses import site_of
 from topology.workers import Worker, WorkerState
-
-#: How often a ring that waits for a move looks at its sites and its new workers.
-LOOK_S: Final = 0.25
 
 
 @dataclass
 class NewWorkers:
-    """The workers (`site/device`) that load beside the ring of `present`, for a move. The ring does not wait for:
+    """The workers (`site/device`) that load beside the ring of `present`, for a move."""
 
-    - a worker whose memory only the switch frees. It loads afterwards.
-    - any worker at a live site, while a site of the ring is leaving. There is no time for a second attempt.
-    """
-
-    view: ClusterView
-    ring: str
     present: Plan
     keys: set[str] = field(default_factory=set)
-    #: Those that load only after the switch.
+    #: Those that load only after the switch, which frees their memory.
     late: set[str] = field(default_factory=set)
     #: The ring's own workers that have loaded their next layers instead.
     migrated: frozenset[str] = frozenset()
@@ -42,24 +26,6 @@ class NewWorkers:
         lacks_memory = isinstance(error, PlanError) or "out of memory" in str(error)
         if lacks_memory and (evicts or device_of(key) in self.present.needed_bytes):
             self.late.add(key)
-
-    @property
-    def sites(self) -> set[str]:
-        """The sites of these workers."""
-        return set(map(site_of, self.keys))
-
-    def missing(self) -> set[str]:
-        """The workers without which the ring must not switch."""
-        gone = {key for key in self.keys if not self.view.alive(site_of(key))}
-        if is_urgent(self.view, self.present):
-            return gone
-        found = reported(self.view, self.ring, self.sites)
-        return gone | (self.keys - self.late - {key for key, each in found.items() if each.state is WorkerState.READY})
-
-    async def wait_missing(self) -> None:
-        """Wait until a worker is `missing`. The caller sets the timeout."""
-        while not self.missing():  # noqa: ASYNC110 - the view has no event for it
-            await trio.sleep(LOOK_S)
 
 
 def is_urgent(view: ClusterView, plan: Plan) -> bool:

@@ -18,6 +18,7 @@ import trio
 
 from mesh.common.concurrency import first_of
 from mesh.daemon.jobs.peers import ClusterView
+from mesh.daemon.owner.timing import GLANCE_S
 from mesh.errors import JobFailed, MeshError, PeerUnreachable
 from mesh.wire.v1 import peer_pb2
 
@@ -28,8 +29,6 @@ PREFERENCE: Final = ("ucx", "tcp")
 
 #: The head start of the usual connection direction before the reverse is tried too, and the timeout for each.
 HEAD_START_S, REACH_S = 1.0, 8.0
-#: How often a call to a relay asks gossip whether the relay is still alive.
-_LOOK_S: Final = 0.25
 
 Offers = Mapping[str, bytes]
 #: Two site names, sorted.
@@ -228,7 +227,7 @@ class Routes:
     async def _death_of(self, relay: str) -> NoReturn:
         """Raise PeerUnreachable once gossip has declared a relay dead. A call to it would run to its deadline."""
         while self._view.alive(relay):  # noqa: ASYNC110 - the view has no event for it
-            await trio.sleep(_LOOK_S)
+            await trio.sleep(GLANCE_S)
         raise PeerUnreachable(f"the relay {relay} was lost")
 
     def _via(self, connector: str, acceptor: str) -> str:

@@ -24,6 +24,7 @@ from mesh.daemon.owner.deployment.deploy import ShardChannel, WorkerLocation, bo
 from mesh.daemon.owner.deployment.holdings import Holdings
 from mesh.daemon.owner.deployment.routes import Pair, Routes, pair_of
 from mesh.daemon.owner.ring_state import RingState, wire_epoch
+from mesh.daemon.owner.timing import CALL_S, STEADY_S
 from mesh.daemon.serving.resumption import followed
 from mesh.errors import MeshError, WorkerError
 from mesh.protocol.assignment import assignments
@@ -36,11 +37,11 @@ from topology.weights.estimate import replay_s
 #: A mirror has caught up when it reports so, or when this many reports in a row, half a second apart, show no newly
 #: computed layer. A mirror that is slower than its stage gets `CATCH_UP_S` more than a prefill of full KV caches takes.
 IDLE_REPORTS = 3
-CATCH_UP_S = 60.0
+CATCH_UP_S = STEADY_S
 #: Reports that arrive within this time were sent before the mirror began to follow.
 STALE_REPORT_S = 0.1
 #: A mirror whose inputs stop still counts as ready for this long: it may be the first to notice that its stage is lost.
-SOURCE_LOST_S = 1.0
+SOURCE_LOST_S = CALL_S / 2
 
 
 #: Where each shard's worker listens, by transport backend.

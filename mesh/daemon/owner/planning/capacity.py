@@ -1,60 +1,46 @@
-"""Waits for capacity when no plan is left after a loss, reports what is missing, and keeps the deadline."""
+"""The wait of a ring that has no plan: what it lacks, since when, and how users are told."""
 
 from __future__ import annotations
 
 import hashlib
 import logging
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import replace
 from typing import Final
 
 import trio
 
 from mesh.daemon.jobs.peers import ClusterView
-from mesh.daemon.jobs.sleepers import Sleeper, passed_over
+from mesh.daemon.jobs.sleepers import passed_over
+from mesh.daemon.owner.decision.facts import Setback
+from mesh.daemon.owner.decision.ranking import may_rent_to_restore
 from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.owner.planning.former import fits
 from mesh.daemon.owner.planning.losses import RingLosses
-from mesh.daemon.owner.planning.trials import devices_of
-from mesh.daemon.owner.ranking import may_rent_to_restore
 from mesh.daemon.owner.ring_state import RingState
-from mesh.errors import MeshError, PlanError, WorkerError, is_without_source
-from topology import Plan, TopologyError
+from mesh.daemon.owner.timing import AGAIN_S, GLANCE_S, GOSSIP_S, OUTAGE_S, TICK_S
+from mesh.errors import MeshError, PlanError, WorkerError
+from mesh.protocol.job_states import JobState
+from topology import TopologyError
 from topology.snapshot import Snapshot
 from topology.units import format_bytes
 
 logger = logging.getLogger(__name__)
 
-#: How long requests, and a job that nobody holds, wait by default. A machine that is started again is back by then.
-RECOVERY_TIMEOUT_S: Final = 600.0
-#: How often to look for capacity, and how long a lost site may take to show that it is back.
-LOOK_S: Final = 1.0
-#: How often to look whether a site is back, or another owner has yielded. Answers wait for both.
-RETURN_S: Final = 0.2
-#: An outage of up to this length may end before gossip has noticed it.
-UNNOTICED_S: Final = 5.0
-#: How long until the next attempt even if nothing has changed: the last one may have failed for another reason.
-AGAIN_S: Final = 30.0
-#: The most that is added to that for weights that an absent site may have, since each attempt takes a timeout.
-MAX_BACKOFF_S: Final = 270.0
-#: Jobs that lost a race for memory spread their retries over this time. A plan and its refusal, or the gossip about the
-#: memory that it took, need some tenths of a second.
-RACE_S: Final = 3.0
+#: How long requests, and a job that nobody holds, wait by default.
+RECOVERY_TIMEOUT_S: Final = OUTAGE_S
 #: Within this time an owner yields to a better claim, or has found it stale (`mesh.daemon.owner.succession.successor`).
-YIELD_S: Final = 6.0
+YIELD_S: Final = 2 * GOSSIP_S
 #: How long a new job waits for paths between live sites. After a start, a site is a member before it has its paths.
-PATHS_S: Final = 15.0
+PATHS_S: Final = AGAIN_S / 2
 #: Smaller changes of free memory are no reason to plan again.
 WORTH_BYTES: Final = 16 << 20
 
 
 class Shortage:
-    """One ring's wait for capacity. Call `wait` whenever planning fails, and `over` once there is a plan.
+    """One ring's wait for a plan, over all of its attempts. `RingView` explains the public attributes.
 
-    `on_change` publishes the job's new `waiting` text. Jobs that lost a race for memory retry at different times
-    (`turn_s`).
+    `on_change` publishes the job's new `waiting` text.
     """
 
     def __init__(
@@ -64,114 +50,82 @@ class Shortage:
         self._ring, self._job = ring, job
         self._view = view
         self._losses = losses
-        self._since: float | None = None
-        #: Since when the job's requests have depended on this wait.
-        self._uncovered_at = 0.0
-        self._seen: Mapping[str, int] = {}
-        self._seen_paths: set[tuple[str, str, str]] = set()
+        self.setback: Setback | None = None
+        self.since_s = self.needed_since_s = math.inf
+        #: Whether another ring covered this one at the setback, and what to tell users in place of its error.
+        self._was_covered = False
+        self._what = ""
         self._lost_s: dict[str, float] = {}
         self._paths_until_s = math.inf
 
-    def over(self) -> None:
-        """End the wait for capacity and reset its deadline, because the job has a plan again."""
-        self._since, self._seen_paths = None, set()
+    @property
+    def has_begun(self) -> bool:
+        """Whether the ring has waited since it last served."""
+        return self.since_s < math.inf
 
-    async def wait_for_paths(self, error: TopologyError | MeshError) -> bool:
-        """Pause if a first plan lacks paths, for `PATHS_S` in all. Returns whether to plan again."""
-        if not (isinstance(error, TopologyError) and error.lacks_paths) or trio.current_time() >= self._paths_until_s:
+    def begin(self, setback: Setback, what: str = "") -> None:
+        """Record why the ring has no plan now."""
+        self.setback, self._what, self._was_covered = setback, what, self._ring.is_covered
+        self._lost_s = {site: at for site, at in self._lost_s.items() if site in self._losses.absent}
+
+    def review(self) -> None:
+        """Forget a setback from before the ring gained or lost its cover, since other rules hold for it now."""
+        if self.setback is not None and self._was_covered != self._ring.is_covered:
+            self.setback = None
+
+    def over(self) -> None:
+        """End the wait and reset its deadline."""
+        self.setback, self.since_s, self.needed_since_s, self._lost_s = None, math.inf, math.inf, {}
+
+    def awaits_paths(self, error: TopologyError | MeshError) -> bool:
+        """Whether a first plan lacks paths, and has not done so for `PATHS_S` yet."""
+        if not (isinstance(error, TopologyError) and error.lacks_paths):
             return False
         self._paths_until_s = min(self._paths_until_s, trio.current_time() + PATHS_S)
-        await trio.sleep(LOOK_S)
-        return True
+        return trio.current_time() < self._paths_until_s
 
     def away(self) -> frozenset[str]:
-        """The sites of the ring that are lost, by its own experience or by gossip.
-
-        During a wait, so is a site that lives again, until its devices are known. Over a relay that takes seconds.
-        """
+        """The sites of the ring that are lost, by its own experience or by gossip."""
         lost, sites = self._losses.sites(trio.current_time()), self._ring.plan.sites if self._ring.plan else ()
-        present = {site for site in sites if site not in lost and self._view.alive(site)}
-        if self._since is not None:
-            present &= {site.name for site in self._view.snapshot().sites}
-        return frozenset(sites) - present
-
-    async def wait(self, error: TopologyError | MeshError, pause_s: float = 0.0) -> None:
-        """Wait until planning is worth retrying, such as when free memory changes or a lost site returns.
-
-        It waits `pause_s` at least. At the recovery deadline it raises `error`, which says what is missing, unless the
-        job goes on as `overdue`. No deadline runs while another ring covers this one.
-        """
-        ring, was_covered = self._ring, self._ring.is_covered
-        if self._since is None:
-            self._uncovered_at = trio.current_time()
-            self._since, self._seen, self._lost_s = trio.current_time(), free_units(self._view.recent()), {}
-        self._lost_s |= self._losses.lost_s(trio.current_time())
-        timeout_s = recovery_timeout_s(self._job)
-        sources = frozenset(self._losses.absent if is_without_source(error) else ())
-        earliest_s = trio.current_time() + pause_s
-        backoff_s = min(trio.current_time() - self._since, MAX_BACKOFF_S) if sources else 0.0
-        again_s = trio.current_time() + AGAIN_S + backoff_s
-        away, dead = self.away() | sources, set[str]()
-        while was_covered or trio.current_time() < self._uncovered_at + timeout_s or self._is_overdue:
-            reason = missing(error, {site: trio.current_time() - at for site, at in self._lost_s.items()}, sources)
-            if drained := [site.name for site in self._view.recent().sites if site.drained]:
-                reason += f"; paused or drained: {', '.join(drained[:4])}"
-            if withholds_rent(ring, self._losses) and priced_devices(self._view.recent()) - ring.devices:
-                reason += "; it rents nothing while a site may only be cut off"
-            reason = "; ".join([reason, *passed_over(sleepers := self._view.sleepers.known())[:4]])
-            if reason != ring.waiting or ring.wakes is not None:
-                logger.warning("job %s waits for %s", ring.id, reason)
-                ring.set_waiting(reason)
-                self._on_change()
-            dead |= {site for site in away if not self._view.alive(site)}
-            for site in sorted(dead) if self._is_urgent else ():
-                self._view.look_for(site)
-            await self._pause(away if trio.current_time() < self._since + UNNOTICED_S else dead)
-            if was_covered:
-                self._uncovered_at = trio.current_time()
-            if trio.current_time() < earliest_s:
-                was_covered = ring.is_covered
-                continue
-            free = free_units(self._view.recent())
-            has_changed = bool(free.keys() - self._seen.keys()) if sources else free != self._seen
-            has_changed = has_changed or ring.is_covered != was_covered
-            if isinstance(error, TopologyError) and error.lacks_paths:  # a site is back before its relay is known
-                before, self._seen_paths = self._seen_paths, _paths(self._view.recent())
-                has_changed = has_changed or bool(self._seen_paths - before)
-            if any(map(self._view.alive, dead)):
-                await self._somebody_is_back(sources)  # or the next plan would still avoid that site
-                has_changed = True
-            has_changed = has_changed or bool(_wakeable(self._view.sleepers.known()) - _wakeable(sleepers))
-            if pause_s or has_changed or await self._somebody_is_back(sources) or trio.current_time() > again_s:
-                self._seen = free
-                return
-        raise error
+        return frozenset(site for site in sites if site in lost or not self._view.alive(site))
 
     @property
-    def _is_overdue(self) -> bool:
-        return bool(self._job.overdue) and self._job.is_desired
+    def sources(self) -> frozenset[str]:
+        """The absent sites that may have the weights which the ring lacks."""
+        return frozenset(self._losses.absent if self.setback and self.setback.lacks_source else ())
 
     @property
-    def _is_urgent(self) -> bool:
+    def is_urgent(self) -> bool:
         """Whether to look for lost sites actively: answers may wait for them, or the wait has only begun."""
-        is_old = self._since is not None and trio.current_time() > self._since + RECOVERY_TIMEOUT_S
+        is_old = trio.current_time() > self.since_s + RECOVERY_TIMEOUT_S
         return not (self._job.overdue or self._job.is_asleep or (is_old and self._ring.is_covered))
 
-    async def _pause(self, expected: Collection[str]) -> None:
-        """Sleep for `LOOK_S`, or until gossip counts one of the `expected` sites as alive."""
-        with trio.move_on_after(LOOK_S):
-            while True:
-                await trio.sleep(RETURN_S if expected and self._is_urgent else LOOK_S)
-                if any(map(self._view.alive, expected)):
-                    return
+    def show(self, *, is_overdue: bool) -> None:
+        """Keep the ring's status up to date with its setback. If the job `is_overdue`, its requests fail."""
+        assert self.setback is not None, "a ring waits only after a setback"
+        ring, job, error, now = self._ring, self._job, self.setback.error, trio.current_time()
+        self.since_s = min(self.since_s, now)
+        self.needed_since_s = now if ring.is_covered else min(self.needed_since_s, now)
+        self._lost_s |= self._losses.lost_s(now)
+        reason = self._what or self._reason(error)
+        if reason != ring.waiting or ring.wakes is not None:
+            logger.warning("job %s waits for %s", ring.id, reason)
+            ring.transition(JobState.RECOVERING if ring.plan is not None else ring.state)
+            ring.set_waiting(reason)
+            self._on_change()
+        if is_overdue:
+            job.overdue = PlanError(f"job {job.id} waits for {missing(error, {})}: try again later")
+            self._on_change()
 
-    async def _somebody_is_back(self, sources: frozenset[str]) -> bool:
-        """Whether a lost site or one of `sources` answers again. The job has no other capacity, so it may use it."""
-        back = await answering(self._view, self._losses.sites(trio.current_time()) | sources)
-        self._losses.pardon(back)
-        for site in back:
-            self._lost_s.pop(site, None)
-        return bool(back)
+    def _reason(self, error: Exception) -> str:
+        ring, recent = self._ring, self._view.recent()
+        ago_s = {site: trio.current_time() - at for site, at in self._lost_s.items()}
+        parts = [missing(error, ago_s, self.sources)]
+        if drained := [site.name for site in recent.sites if site.drained]:
+            parts.append(f"paused or drained: {', '.join(drained[:4])}")
+        if withholds_rent(ring, self._losses) and priced_devices(recent) - ring.devices:
+            parts.append("it rents nothing while a site may only be cut off")
+        return "; ".join([*parts, *passed_over(self._view.sleepers.known())[:4]])
 
 
 async def await_rival_owner(ring: RingState, view: ClusterView) -> None:
@@ -182,17 +136,7 @@ async def await_rival_owner(ring: RingState, view: ClusterView) -> None:
     """
     with trio.move_on_after(YIELD_S):
         while view.running().get(ring.job.id, (ring.owner,))[0] != ring.owner:  # noqa: ASYNC110 - it has no events
-            await trio.sleep(RETURN_S)
-
-
-async def restored(ring: RingState, view: ClusterView, former: Plan) -> Plan | None:
-    """A ring's `former` plan, which its idle workers may still hold. None if its devices are gone or taken."""
-    await await_rival_owner(ring, view)
-    plan = replace(ring.standbys.without_mirrors(ring.standbys.without_failed(former)), displaces=())
-    if devices_of(plan) & ring.job.devices_beside(ring, only_placed=True):
-        return None
-    down = {ring.id, *(other.id for other in ring.job.rings if not other.is_placed)}
-    return plan if fits(replace(plan, standbys=()), view.snapshot().without_workers(down)) else None
+            await trio.sleep(GLANCE_S)
 
 
 def recovery_timeout_s(job: OwnedJob) -> float:
@@ -201,7 +145,7 @@ def recovery_timeout_s(job: OwnedJob) -> float:
 
 
 def withholds_rent(ring: RingState, losses: RingLosses) -> bool:
-    """Whether a ring that is down must not take priced devices now: rule 4 of `mesh.daemon.owner.ranking`."""
+    """Whether a ring that is down must not take priced devices now: rule 4 of `mesh.daemon.owner.decision.ranking`."""
     if ring.is_ready or not any(other.is_placed for other in ring.job.rings if other is not ring):
         return False
     silent_s = losses.silent_s(trio.current_time())
@@ -215,12 +159,12 @@ def priced_devices(snapshot: Snapshot) -> frozenset[str]:
 
 
 async def answering(view: ClusterView, sites: Iterable[str]) -> set[str]:
-    """Those of the sites that answer a ping within `LOOK_S`."""
+    """Those of the sites that answer a ping within `TICK_S`."""
     back: set[str] = set()
 
     async def ask(site: str) -> None:
         with suppress(MeshError):
-            await view.peer(site).ping(LOOK_S)
+            await view.peer(site).ping(TICK_S)
             back.add(site)
 
     async with trio.open_nursery() as nursery:
@@ -229,16 +173,7 @@ async def answering(view: ClusterView, sites: Iterable[str]) -> set[str]:
     return back
 
 
-def _paths(snapshot: Snapshot) -> set[tuple[str, str, str]]:
-    """The source, target and relay of each path. A link names a lost relay until it has another."""
-    return {(link.source, link.target, link.via) for link in snapshot.links if link.reachable or link.via}
-
-
-def _wakeable(sleepers: Iterable[Sleeper]) -> set[str]:
-    return {each.name for each in sleepers if not each.obstacle}
-
-
-def missing(error: TopologyError | MeshError, lost_ago_s: Mapping[str, float], sources: Iterable[str] = ()) -> str:
+def missing(error: Exception, lost_ago_s: Mapping[str, float], sources: Iterable[str] = ()) -> str:
     """What a job waits for, in words: `312 MiB on any site; frankfurt was lost 40 s ago`.
 
     `sources` are the absent sites that may have the weights which `error` lacks.
@@ -261,7 +196,7 @@ def turn_s(job: str, attempt: int) -> float:
     together.
     """
     drawn = hashlib.blake2b(f"{job}/{attempt}".encode(), digest_size=2).digest()
-    return RACE_S * int.from_bytes(drawn) / 2**16
+    return GOSSIP_S * int.from_bytes(drawn) / 2**16
 
 
 def _ago(seconds: float) -> str:

@@ -10,6 +10,7 @@ from typing import Final
 import trio
 
 from mesh.daemon.jobs.peers import ClusterView
+from mesh.daemon.owner.timing import GLANCE_S, GOSSIP_S, RETRY_S
 from mesh.errors import MeshError
 from topology import Plan
 from topology.explain.comparisons import ENCODED
@@ -17,8 +18,8 @@ from topology.network.encodings import LINE_RTT_S, bears_encoding, encodes_if_sl
 from topology.network.paths import carries
 from topology.snapshot import Snapshot
 
-#: How long a first plan waits for its links to be measured, and for gossip to bring each figure.
-_MEASURE_S, _GOSSIP_S, _LOOK_S = 20.0, 3.0, 0.25
+#: How long a first plan waits for its links to be measured.
+_MEASURE_S: Final = 2 * RETRY_S
 _TCP: Final = ("tcp",)
 
 
@@ -57,9 +58,9 @@ async def measure_hops(plan: Plan, view: ClusterView) -> bool:
                 continue
             with suppress(MeshError):
                 await view.peer(source).measure(target, _TCP)
-                with trio.move_on_after(_GOSSIP_S):
+                with trio.move_on_after(GOSSIP_S):
                     while (source, target) in unmeasured():  # noqa: ASYNC110 - the view has no event for this
-                        await trio.sleep(_LOOK_S)
+                        await trio.sleep(GLANCE_S)
     return bool(hops - unmeasured())
 
 

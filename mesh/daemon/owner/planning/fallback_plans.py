@@ -17,12 +17,13 @@ import trio
 from mesh.common.memo import LastResult
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.owner.planning.capacity import free_units
-from mesh.daemon.owner.planning.former import fits, still_fits
 from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.daemon.owner.ring_state import RingState
+from mesh.daemon.owner.timing import AGAIN_S, GOSSIP_S, TICK_S
 from mesh.errors import MeshError
 from topology.errors import TopologyError
 from topology.plan import Plan
+from topology.replan.fit import fits, still_fits
 from topology.snapshot import Snapshot
 from topology.survival.fallbacks import before_loss, beside_fallbacks, neighbours, obstacle_to_copies
 from topology.survival.losses import Loss, devices_outside, without_devices
@@ -31,9 +32,9 @@ from topology.weights.disks import Disks
 
 logger = logging.getLogger(__name__)
 
-#: A fallback plan that is no longer usable is made again after this time if free memory or disk space has changed, and
-#: at once if the sites or their paths have. A job without a plan that fits, or with a goal, waits the shorter time.
-AGAIN_S, SOON_S = 30.0, 4.0
+#: A fallback plan that is no longer usable is made again after `AGAIN_S` if free memory or disk space has changed, and
+#: at once if the sites or their paths have. A job without a plan that fits, or with a goal, waits only this long.
+SOON_S = GOSSIP_S + TICK_S
 
 
 class FallbackNeed(NamedTuple):

@@ -12,32 +12,11 @@ from typing import Final
 
 from topology import Plan, Snapshot
 from topology.cache_size import smallest
-from topology.constraints import Constraints
-from topology.network.reach import are_connected
-from topology.placement import placement
+from topology.replan.fit import fits
 
 #: Predictions that differ by less than this share show no clear change: the former one was corrected by real steps.
 _NOISE: Final = 0.5
 _WHY: Final = "the layers lie where they were before, because the sites have their prefix caches on disk"
-
-
-def fits(plan: Plan, snapshot: Snapshot) -> bool:
-    """Whether every device of a plan is present, accepts work, and has the memory that its shard needs."""
-    sites = (site for site in snapshot.sites if not site.drained)
-    free_bytes = {f"{site.name}/{device.name}": device.free_bytes for site in sites for device in site.devices}
-    return all(free_bytes.get(key, -1) >= size for key, size in plan.needed_bytes.items())
-
-
-def still_fits(plan: Plan, snapshot: Snapshot, asked: Constraints) -> bool:
-    """Whether a plan that was made earlier `fits`, at sites that are still allowed and still reach each other."""
-    allowed = placement(snapshot, asked).weights
-    is_connected = are_connected(snapshot, plan.hops)
-    return is_connected and allowed >= {*plan.sites, *(each.site for each in plan.standbys)} and fits(plan, snapshot)
-
-
-def ring_index(plan: Plan) -> str:
-    """The `Plan.index` of a plan's first ring."""
-    return replace(plan, replicas=()).index
 
 
 def former_if_alike(former: Plan, found: Plan, snapshot: Snapshot) -> Plan:

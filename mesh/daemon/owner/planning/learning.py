@@ -9,11 +9,12 @@ from typing import Final
 
 import trio
 
+from mesh.daemon.owner.decision.move_rules import FACTOR
 from mesh.daemon.owner.planning.links import MetLinks
-from mesh.daemon.owner.planning.move_rules import FACTOR
 from mesh.daemon.owner.requests.ring_traffic import RingTraffic
 from mesh.daemon.owner.ring_state import RingState
 from mesh.daemon.owner.state.speed import slow_devices
+from mesh.daemon.owner.timing import FRESH_S, OUTAGE_S, STEADY_S
 from mesh.daemon.serving.pace import Pace
 from topology.cache_size import smallest
 from topology.plan import Plan
@@ -22,11 +23,9 @@ from topology.search.draft_stages import is_shaped_by_drafts
 from topology.snapshot import Snapshot
 
 #: How often at most the plan's figures are replaced: each change goes to the job's watchers and successors.
-AMEND_S: Final = 5.0
+AMEND_S: Final = FRESH_S
 #: Passes correct plans only once they are this old. By then a device or a link that has slowed them is known.
-CONFIRM_S: Final = 20.0
-#: After this long without new passes, plans go by the calibration again.
-FORGET_S: Final = 600.0
+CONFIRM_S: Final = STEADY_S / 3
 #: Drafts are rarely accepted if they give less than this share of the tokens. Each further fall by `_STEP` counts anew.
 _RARE, _STEP = 0.35, 0.05
 
@@ -49,7 +48,7 @@ class Learning:
     def measured(self) -> MeasuredRing | None:
         """The last measured ring of the job's model at this owner, unless that was long ago."""
         totals = self._serving.totals
-        return totals.measured if trio.current_time() < totals.measured_s + FORGET_S else None
+        return totals.measured if trio.current_time() < totals.measured_s + OUTAGE_S else None
 
     @property
     def pace(self) -> Pace | None:

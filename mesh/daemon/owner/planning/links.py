@@ -19,7 +19,7 @@ from itertools import combinations
 from statistics import fmean
 from typing import Final, NamedTuple
 
-from mesh.daemon.owner.planning.move_rules import LINK_REMEMBERED_S, is_link_slow
+from mesh.daemon.owner.decision.move_rules import LINK_REMEMBERED_S, is_link_slow
 from mesh.daemon.serving.pace import FRESH_S, WINDOWS, MeanPass
 from topology.model import DTYPE_BYTES
 from topology.network.encodings import coded_bytes

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections import Counter
+import math
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from mesh.common.backoff import MAX_SETBACKS, SOUND_S, Quarantine, Setbacks
+from mesh.common.backoff import MAX_SETBACKS, SOUND_S, Setbacks
+from mesh.daemon.owner.decision.suspicions import Charge, Suspicions
 from mesh.daemon.owner.deployment.outcomes import (
     DeployFailure,
     Loss,
     RingLoss,
 )
 from mesh.daemon.owner.deployment.routes import NoWay
-from mesh.daemon.owner.planning.move_rules import doubted_s
 from mesh.errors import (
     JobFailed,
     MeshError,
@@ -46,32 +46,27 @@ class LossVerdict:
 
 
 class RingLosses:
-    """Counts one ring's losses and failed deployments, and quarantines the lost sites.
+    """Counts one ring's losses and failed deployments, and enters them in its job's `suspicions`.
 
     `no_way` is set if the last deployment failed because two of its sites cannot reach each other. `absent` are the
     sites that were lost since the last deployment that succeeded, and have not answered since. `departed` are those of
-    them that have said goodbye, and so are not merely cut off. `missed` also has the sites that have answered since,
-    until the ring tries to go back to them.
+    them that have said goodbye, and so are not merely cut off. `missed` also has the sites that only a former
+    owner has lost.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, ring: str, suspicions: Suspicions) -> None:
+        self._ring = ring
+        self._suspicions = suspicions
         self.no_way: NoWay | None = None
         self.absent: set[str] = set()
         self.departed: set[str] = set()
         self.missed: set[str] = set()
         #: When the first of the `absent` sites was lost.
         self._absent_since = 0.0
-        self._lost = Quarantine()
         self._setbacks = Setbacks()
         self._failures = 0
-        self._refusals: Counter[str] = Counter()
-        self._device_refusals: Counter[str] = Counter()
-        #: For each device that has been refusing: in how many recoveries, and when it last was.
-        self._broken: dict[str, tuple[int, float]] = {}
         #: The device whose worker has died since the last deployment that succeeded.
         self.died_on = ""
-        #: When a worker last failed to start.
-        self.refused_at = 0.0
 
     def note(self, loss: Loss, now: float, *, excused: bool, persists: bool = False) -> LossVerdict:
         """Count a failure of the ring, and decide whether the job backs off or fails.
@@ -79,7 +74,8 @@ class RingLosses:
         `excused` means that a request caused the failure, and has been ended. A job that `persists` has served its
         model, so a ModelError is the fault of one site's copy.
         """
-        anew = [self._lost.lose(site, now) for site in sorted(loss.sites)]
+        lost = self.sites(now)  # a second report of the same loss counts for nothing
+        repeats = [site not in lost and self._charge(Charge.LOST, site, now) > 1 for site in sorted(loss.sites)]
         self._absent_since = self._absent_since if self.absent else now
         self.absent |= loss.sites
         self.missed |= loss.sites
@@ -88,14 +84,14 @@ class RingLosses:
             self._failures += 1
             self.no_way = error if isinstance(error, NoWay) else None
             device, is_broken = device_of(loss.shard.worker), isinstance(error, WorkerError) and not is_fenced(error)
-            times = MAX_REFUSALS if is_broken and device and device == self.died_on else 1
-            if is_broken or isinstance(error, PlanError | ModelError):
-                self._refusals[loss.shard.site] += times
-                self.refused_at = now
             was_refusing = device in self.refusing_devices
-            self._device_refusals[device] += times * is_broken
+            for _ in range(MAX_REFUSALS if is_broken and device and device == self.died_on else 1):
+                if is_broken or isinstance(error, PlanError | ModelError):
+                    self._charge(Charge.SITE_REFUSED, loss.shard.site, now)
+                if is_broken:
+                    self._charge(Charge.DEVICE_REFUSED, device, now)
             if device in self.refusing_devices and not was_refusing:
-                self._broken[device] = self._broken.get(device, (0, 0.0))[0] + 1, now
+                self._charge(Charge.BROKEN, device, now)
             needs_absent = is_without_source(error) and bool(self.absent)
             if needs_absent or self._failures >= MAX_ATTEMPTS or not (persists or worth_another_try(error)):
                 return LossVerdict(fatal=loss.shard)
@@ -105,7 +101,7 @@ class RingLosses:
                 self.died_on = device_of(loss.accused_worker)
             if excused:
                 self._setbacks.forget()
-        if anew and not any(anew):
+        if repeats and not any(repeats):
             return LossVerdict()  # a site's first loss is free: there is only one per site
         pause_s = self._setbacks.note(served_s=loss.served_s if isinstance(loss, RingLoss) else 0.0)
         if self._setbacks.exhausted:
@@ -113,6 +109,17 @@ class RingLosses:
             return LossVerdict(fatal=JobFailed(f"{broke}; last: {loss.reason}"))
         was_fenced = isinstance(loss, DeployFailure) and not loss.sites and is_fenced(loss.shard.error)
         return LossVerdict(pause_s, keeps_plan=was_fenced and self._failures <= MAX_REFUSALS)
+
+    def _charge(self, charge: Charge, subject: str, now: float) -> int:
+        return self._suspicions.add(self._ring, charge, subject, now).times
+
+    def _refusals(self, charge: Charge) -> dict[str, int]:
+        """How often workers have failed to start, by site or by device. No such charge expires."""
+        return {subject: row.times for subject, row in self._suspicions.of(self._ring, charge, -math.inf).items()}
+
+    def pause(self, now: float, seconds: float) -> None:
+        """Let the ring wait so long before its next attempt."""
+        self._suspicions.hold(self._ring, Charge.FAILED_RING, "", now, seconds)
 
     def note_wait(self) -> None:
         """Reset the failure counts, because the job now waits for memory or for weights."""
@@ -131,8 +138,8 @@ class RingLosses:
     def note_served(self) -> None:
         """Reset the failure counts, because a deployment has succeeded."""
         self._failures = 0
-        self._refusals.clear()
-        self._device_refusals.clear()
+        self._suspicions.pardon(self._ring, Charge.SITE_REFUSED)
+        self._suspicions.pardon(self._ring, Charge.DEVICE_REFUSED)
         self.died_on = ""
         self.absent.clear()
         self.departed.clear()
@@ -144,11 +151,12 @@ class RingLosses:
 
     def sites(self, now: float) -> frozenset[str]:
         """The sites that were lost, and that plans must not use now."""
-        return self._lost.sites(now)
+        return frozenset(self._suspicions.of(self._ring, Charge.LOST, now))
 
     def pardon(self, sites: Collection[str]) -> None:
         """Lift the quarantine of sites that are back, so that plans may use them."""
-        self._lost.pardon(sites)
+        self._suspicions.pardon(self._ring, Charge.LOST, sites)
+        self.missed.difference_update(sites)
         self.absent.difference_update(sites)
 
     def silent_s(self, now: float) -> float | None:
@@ -157,30 +165,37 @@ class RingLosses:
 
     def lost_s(self, now: float) -> dict[str, float]:
         """The time at which each quarantined site was lost."""
-        return self._lost.lost_s(now)
+        return {site: row.at_s for site, row in sorted(self._suspicions.of(self._ring, Charge.LOST, now).items())}
+
+    @property
+    def refused_s(self) -> float:
+        """When a worker last failed to start."""
+        rows = self._suspicions.of(self._ring, Charge.SITE_REFUSED, -math.inf).values()
+        return max((row.at_s for row in rows), default=-math.inf)
 
     @property
     def refusing(self) -> frozenset[str]:
         """The sites where workers have failed to start, which the next plan avoids if it can."""
-        return frozenset(site for site, times in self._refusals.items() if times >= MAX_REFUSALS)
+        return frozenset(site for site, times in self._refusals(Charge.SITE_REFUSED).items() if times >= MAX_REFUSALS)
 
     @property
     def refusing_devices(self) -> frozenset[str]:
         """The devices on which workers have failed to start."""
-        return frozenset(device for device, times in self._device_refusals.items() if times >= MAX_REFUSALS)
+        return frozenset(key for key, times in self._refusals(Charge.DEVICE_REFUSED).items() if times >= MAX_REFUSALS)
 
     def doubted_devices(self, now: float) -> frozenset[str]:
         """The devices that were refusing not long ago: rule 10 of `move_rules`."""
-        return frozenset(device for device, (times, at) in self._broken.items() if now < at + doubted_s(times))
+        return frozenset(self._suspicions.of(self._ring, Charge.BROKEN, now))
 
     def exclusions(self) -> list[tuple[frozenset[str], frozenset[str]]]:
         """The sites and the devices to try a plan without, in this order, after workers have failed to start.
 
         If all failures at a site were on one device, its other devices come first, because its disk has the weights.
         """
-        devices = {device: self._device_refusals[device] for device in self.refusing_devices}
-        explained = {site for key, times in devices.items() if times == self._refusals[site := key.partition("/")[0]]}
-        choices = [(self.refusing - explained, frozenset(devices)), (frozenset[str](), frozenset(devices))]
+        by_site, by_device = self._refusals(Charge.SITE_REFUSED), self._refusals(Charge.DEVICE_REFUSED)
+        devices = self.refusing_devices
+        explained = {site for key in devices if by_device[key] == by_site.get(site := key.partition("/")[0])}
+        choices = [(self.refusing - explained, devices), (frozenset[str](), devices)]
         return [choice for choice in dict.fromkeys(choices) if any(choice)]
 
     @property

@@ -6,7 +6,7 @@ import contextlib
 import logging
 import math
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
 from types import MappingProxyType
@@ -21,26 +21,25 @@ from mesh.daemon.jobs.memory import Claimant, Purpose, victims
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView, left_out
 from mesh.daemon.owner.crashes import Crash, Fallbacks
+from mesh.daemon.owner.decision.ranking import may_rent_to_restore
 from mesh.daemon.owner.deployment.migration import by_device, in_place
 from mesh.daemon.owner.deployment.outcomes import ShardFailed
 from mesh.daemon.owner.dropped import DROPPED, dropped
-from mesh.daemon.owner.planning.capacity import answering, priced_devices, restored, withholds_rent
+from mesh.daemon.owner.listing import ring_index
+from mesh.daemon.owner.planning.capacity import answering, await_rival_owner, priced_devices, withholds_rent
 from mesh.daemon.owner.planning.draft_choice import DraftChoice
 from mesh.daemon.owner.planning.drafting import chance_of, leaks_draft, planned, token_bytes, with_counted_head
 from mesh.daemon.owner.planning.encodings import measure_hops, with_former_codes
 from mesh.daemon.owner.planning.estimates import estimate, with_served_layers, with_stores
-from mesh.daemon.owner.planning.former import former_if_alike, ring_index, still_fits
+from mesh.daemon.owner.planning.former import former_if_alike
 from mesh.daemon.owner.planning.head_choice import with_head_beside
 from mesh.daemon.owner.planning.inventory import reusable_workers
 from mesh.daemon.owner.planning.learning import Learning
 from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.daemon.owner.planning.sizing import RECLAIMED_S, CacheSizer
-from mesh.daemon.owner.planning.trials import devices_of
-from mesh.daemon.owner.planning.turns import Turns
-from mesh.daemon.owner.ranking import Change, may_rent_to_restore
 from mesh.daemon.owner.requests.ring_traffic import RingTraffic
 from mesh.daemon.owner.ring_state import RingState
-from mesh.daemon.owner.workload import FREED_S
+from mesh.daemon.owner.timing import GOSSIP_S
 from mesh.errors import (
     MeshError,
     ModelError,
@@ -65,6 +64,8 @@ from topology.model import DEFAULT_CONTEXT
 from topology.network.eligible import WARNING, with_members
 from topology.placement import withheld_sites
 from topology.plan import FallbackMemory, device_of
+from topology.replan.fit import fits as fits_mesh
+from topology.replan.fit import still_fits
 from topology.replan.inventory import loaded_stages
 from topology.replan.keep import NEARLY_BEST, STAY
 from topology.snapshot import Device, Site, Snapshot
@@ -96,7 +97,6 @@ class PlanningAids:
     cached_plan: Callable[[ModelInfo], Plan | None] = lambda info: None
     #: Returns the job's typical request, if its recent requests tell.
     typical: Callable[[], TypicalRequest | None] = lambda: None
-    turns: Turns = field(default_factory=Turns)
 
 
 class MoveTerms(NamedTuple):
@@ -152,7 +152,6 @@ class RingPlanner:
         self.sizing = CacheSizer(ring, view, serving)
         self.learning = Learning(ring, serving)
         self._preliminary: frozenset[str] = frozenset()
-        self._planned_draft: ModelInfo | None = None
         self._ring = ring
         self._view = view
         self._helpers = helpers
@@ -178,7 +177,7 @@ class RingPlanner:
     def _taken(self, *, only_placed: bool = False) -> frozenset[str]:
         """The devices that the ring leaves alone: those of the other rings, and those that it may not rent now."""
         ring = self._ring
-        own = devices_of(ring.plan) if ring.plan else frozenset()
+        own = ring.plan.devices if ring.plan else frozenset()
         siblings = ring.job.devices_beside(ring, only_placed=only_placed) - (own if ring.is_placed else frozenset())
         has_goals_standbys = ring.is_ready and ring.wanted.standbys > ring.job.asked.standbys
         if withholds_rent(ring, self._losses) or (has_goals_standbys and not self.may_rent):
@@ -373,7 +372,7 @@ class RingPlanner:
 
     @property
     def may_rent(self) -> bool:
-        """Whether the ring's losses let its job rent devices for redundancy: rule 4 of `mesh.daemon.owner.ranking`."""
+        """Whether the ring's losses let its job rent devices for redundancy: rule 4 of `decision.ranking`."""
         silent_s = self._losses.silent_s(trio.current_time())
         return may_rent_to_restore(silent_s=silent_s, is_provisional=self._ring.job.ownership.provisional)
 
@@ -462,10 +461,6 @@ class RingPlanner:
 
         Raises TopologyError and MeshError.
         """
-        async with self._aids.turns.take(self._ring, Change.FORCED_MOVE):
-            return await self._longer(info, context, evictable, exactly=exactly)
-
-    async def _longer(self, info: ModelInfo, context: int, evictable: Sequence[RunningJob], *, exactly: bool) -> Plan:
         ring, requested = self._ring, self._ring.wanted
         assert ring.plan is not None, "a ring that serves has a plan"
         own = ring.standbys.without_failed(ring.plan)
@@ -673,28 +668,28 @@ class RingPlanner:
         Rather than give up a constraint, the ring takes sites of earlier losses that answer again, as in a rolling
         restart.
         """
-        async with self._aids.turns.take(self._ring):
-            taken = self._taken(only_placed=True)
-            found = await self._unless_on_suspect(await self._following(info))
-            if devices_of(found) & (self._taken(only_placed=True) - taken):  # a sibling has gone back to its devices
-                found = await self._following(info)
-            if (stopgap := await self.shortened_stopgap(info, found)) is not None:
-                found, self.is_shortened = stopgap, True
-            earlier = list(filter(self._view.alive, self._losses.sites(trio.current_time()) - self._losses.absent))
-            if not (earlier and self.gives_up(found) and (back := await answering(self._view, earlier))):
-                return found
-            self._losses.pardon(back)
-            return await self._following(info)
+        found = await self._unless_on_suspect(await self._following(info))
+        if (stopgap := await self.shortened_stopgap(info, found)) is not None:
+            found, self.is_shortened = stopgap, True
+        earlier = list(filter(self._view.alive, self._losses.sites(trio.current_time()) - self._losses.absent))
+        if not (earlier and self.gives_up(found) and (back := await answering(self._view, earlier))):
+            return found
+        self._losses.pardon(back)
+        return await self._following(info)
 
     async def _unless_on_suspect(self, found: Plan) -> Plan:
         """The former plan, if `found` would give up healthy workers for the device on which a worker has just died."""
-        former, losses = self._ring.plan, self._losses
-        if former is None or losses.absent or losses.exclusions() or losses.died_on not in devices_of(found):
+        ring, former, losses = self._ring, self._ring.plan, self._losses
+        if former is None or losses.absent or losses.exclusions() or losses.died_on not in found.devices:
             return found
         keeps_workers = _workers(former, but=losses.died_on) <= _workers(found, but=losses.died_on)
         if keeps_workers or self.sizing.is_outgrown(former):
             return found
-        return await restored(self._ring, self._view, former) or found
+        await await_rival_owner(ring, self._view)
+        former = replace(ring.standbys.without_mirrors(ring.standbys.without_failed(former)), displaces=())
+        down = {ring.id, *(other.id for other in ring.job.rings if not other.is_placed)}
+        has_memory = fits_mesh(replace(former, standbys=()), self._view.snapshot().without_workers(down))
+        return former if has_memory and former.devices.isdisjoint(self._taken(only_placed=True)) else found
 
     async def _following(self, info: ModelInfo) -> Plan:
         """Try ever weaker demands: refusing devices, then those of rings without a place, then a shorter context.
@@ -718,7 +713,7 @@ class RingPlanner:
                 return await plan()
             except TopologyError:
                 if ring.job.plan is None and self._aids.freeing():
-                    await trio.sleep(FREED_S / 10)
+                    await trio.sleep(GOSSIP_S / 10)
                 elif (shortened := await self._shortened(plan)) is not None:
                     self.is_shortened = True
                     return shortened
@@ -788,16 +783,15 @@ class RingPlanner:
         ring = self._ring
         if self._serving.closing:
             raise PlanError("it ends with its last requests")
-        async with self._aids.turns.take(ring, Change.FORCED_MOVE if must else Change.SPEED):
-            siblings = ring.job.devices_beside(ring, only_placed=True)
-            try:
-                return await self.plan(info, taken=self._taken(only_placed=must) | siblings | shunned, terms=terms)
-            except TopologyError:
-                is_short = ring.plan is not None and ring.plan.context < (ring.wanted.context or 0)
-                if not (must and (siblings or is_short)):
-                    raise
-            context = ring.plan.context if ring.plan and is_short else 0
-            return await self.plan(info, taken=self._never, terms=MoveTerms(context=context))
+        siblings = ring.job.devices_beside(ring, only_placed=True)
+        try:
+            return await self.plan(info, taken=self._taken(only_placed=must) | siblings | shunned, terms=terms)
+        except TopologyError:
+            is_short = ring.plan is not None and ring.plan.context < (ring.wanted.context or 0)
+            if not (must and (siblings or is_short)):
+                raise
+        context = ring.plan.context if ring.plan and is_short else 0
+        return await self.plan(info, taken=self._never, terms=MoveTerms(context=context))
 
     async def alone(self, info: ModelInfo, shunned: Collection[frozenset[str]]) -> Plan | None:
         """The plan of the serving ring on the best of its own devices that is not `shunned`; None if none holds it."""
@@ -806,7 +800,7 @@ class RingPlanner:
         if ring.wanted.forced or ring.wanted.standbys:
             return None
         present = ring.plan
-        own = {key for key in devices_of(present) if {key} not in shunned}
+        own = {key for key in present.devices if {key} not in shunned}
         others = (f"{site.name}/{device.name}" for site in self._view.recent().sites for device in site.devices)
         snapshot = self._usable(frozenset(), frozenset(others) - own).without_workers([ring.id])
         snapshot = _without_group_slowdowns(snapshot, present)
@@ -832,15 +826,8 @@ class RingPlanner:
         """
         return [] if self._serving.live else sorted(self._preliminary & self._view.recent().calibrated)
 
-    async def with_fetched_draft(self, info: ModelInfo) -> Plan | None:
-        """A plan with the draft model that has arrived while the job served. None if there is none, or no place for it.
-
-        Also None while requests run: they would wait for it to load. Each draft model is planned once.
-        """
-        draft = self.drafts.fetched
-        if draft is None or draft is self._planned_draft or self._serving.live:
-            return None
-        self._planned_draft = draft
+    async def with_draft_model(self, info: ModelInfo, draft: ModelInfo) -> Plan | None:
+        """A plan with a draft model that has arrived while the job served; None if there is no place for it."""
         try:
             plan = await self.elsewhere(replace(info, draft=draft), must=False)
         except (MeshError, TopologyError) as error:

@@ -20,6 +20,7 @@ from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.planning.capacity import turn_s
 from mesh.daemon.owner.requests.ring_traffic import RingTraffic
 from mesh.daemon.owner.ring_state import RingState
+from mesh.daemon.owner.timing import FRESH_S, GLANCE_S, MEMORY_S, OUTAGE_S, STEADY_S, TICK_S
 from mesh.daemon.serving.context_need import ContextNeed
 from topology import Plan
 from topology.cache_size import CacheSize, enlarged, explained, fits, free_beside, is_elastic, resized
@@ -28,15 +29,15 @@ from topology.plan import Elastic
 from topology.snapshot import Snapshot
 from topology.workers import WorkerState
 
-#: How often a ring compares its size with the free memory, and how often it looks whether a site reclaims any.
-COMPARE_S, LOOK_S = 2.0, 0.25
+#: How often a ring compares its size with the free memory.
+COMPARE_S: Final = 2 * TICK_S
 #: How long a site's reclaim request stays valid. The site repeats it each second, and after this time gossip shows who
 #: has the memory.
-RECLAIMED_S: Final = 10.0
+RECLAIMED_S: Final = 2 * FRESH_S
 #: An idle ring resizes once the new size has been the best for this long. Each resize within an hour doubles that.
-STEADY_S, REMEMBERED_S = 30.0, 3600.0
+RESIZE_S: Final = STEADY_S / 2
 #: For so long after a request above its minimum context, a ring shrinks only if a site reclaims the memory.
-KEEP_LONG_S: Final = 600.0
+KEEP_LONG_S: Final = OUTAGE_S
 
 
 class CacheSizer:
@@ -161,7 +162,7 @@ class CacheSizer:
         seen: tuple[Plan, dict[str, int]] | None = None
         since = compared = trio.current_time()
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(GLANCE_S)
             plan, now = current(), trio.current_time()
             if limits := self._limits(now):
                 if (smaller := self._reclaimed(plan, limits)) is not None:
@@ -210,5 +211,5 @@ class CacheSizer:
 
         Jittered, so that jobs do not all take the same memory.
         """
-        self._changes_s = [at for at in self._changes_s if now - at < REMEMBERED_S]
-        return float(STEADY_S * 2 ** len(self._changes_s) + 3 * turn_s(self._ring.id, self._ring.counter))
+        self._changes_s = [at for at in self._changes_s if now - at < MEMORY_S]
+        return float(RESIZE_S * 2 ** len(self._changes_s) + 3 * turn_s(self._ring.id, self._ring.counter))

@@ -16,16 +16,17 @@ from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.jobs.sleepers import Fits, Sleeper, awaited, cheapest, passed_over
 from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.owner.planning.capacity import LOOK_S, free_units
+from mesh.daemon.owner.planning.capacity import free_units
 from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.daemon.owner.ring_state import RingState
+from mesh.daemon.owner.timing import TICK_S
 from mesh.errors import MeshError, PlanError
 from topology import Plan, TopologyError
 
 logger = logging.getLogger(__name__)
 
 #: Within this time the requests that were refused have ended.
-REFUSED_S: Final = 0.1
+REFUSED_S: Final = TICK_S / 10
 
 #: Plans as if the sites of these names were awake. Raises TopologyError and MeshError.
 PlanWith = Callable[[frozenset[str]], Awaitable[Plan]]
@@ -72,7 +73,7 @@ async def shortfall(sleepers: Sequence[Sleeper], plan_with: PlanWith) -> Topolog
 
 
 class Waking:
-    """The sleep and wake of one ring. `release()` ends its workers, and `on_change` publishes what it waits for."""
+    """The sleep and wake of one ring. `on_change` publishes what it waits for."""
 
     def __init__(
         self,
@@ -82,11 +83,10 @@ class Waking:
         losses: RingLosses,
         requests: Callable[[], Requests],
         *,
-        release: Callable[[], Awaitable[None]],
         on_change: Callable[[], None],
     ) -> None:
         self._ring, self._job, self._view, self._losses = ring, job, view, losses
-        self._requests, self._release, self._on_change = requests, release, on_change
+        self._requests, self._on_change = requests, on_change
         #: The user who waits for the job's first ring without a request; None once that has served. If a request has
         #: started the job, its user is only told of refusals here, and waits by that request, which may end.
         self.submitter: User | None = None
@@ -194,7 +194,7 @@ class Waking:
     async def _tell_of_starts(self, chosen: Sequence[Sleeper]) -> None:
         """Keep what the job waits for up to date with its wakers' tries, until cancelled."""
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(TICK_S)
             failures = {each.name: each.start_failure for each in self._view.sleepers.known()}
             what = awaited([replace(each, start_failure=failures.get(each.name, "")) for each in chosen])
             if self._ring.wakes and what != self._ring.waiting:
@@ -216,7 +216,7 @@ class Waking:
             nursery.cancel_scope.cancel()
         if error is not None:
             logger.warning("job %s: %s", self._job.id, error)
-            await trio.sleep(LOOK_S)  # gossip brings the waker's word on which of them it was
+            await trio.sleep(TICK_S)  # gossip brings the waker's word on which of them it was
             waiting = [each for each in self._view.sleepers.known() if each.name in names]
             if not any(each.obstacle for each in waiting):
                 self._failed |= {each.name: str(error).rpartition("passed over: ")[2] for each in waiting}
@@ -233,12 +233,11 @@ class Waking:
             logger.info("job %s sleeps until its next request", self._job.id)
             self._ring.set_waking("a request", ())
             self._on_change()
-            await self._release()
         self._has_slept = True
         self._failed.clear()
         before = mesh()
         while not self._requests().users and mesh() == before:
-            with trio.move_on_after(LOOK_S):
+            with trio.move_on_after(TICK_S):
                 while not self._requests().users:
                     await self._job.changed()
         self._losses.pardon([site for site in self._losses.sites(trio.current_time()) if self._view.alive(site)])

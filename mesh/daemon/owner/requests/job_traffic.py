@@ -26,6 +26,7 @@ from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.requests.answers import Answers
 from mesh.daemon.owner.requests.ring_traffic import RingTraffic, first_site
 from mesh.daemon.owner.requests.server_link import ServerLink
+from mesh.daemon.owner.timing import CALL_S, TICK_S
 from mesh.daemon.serving.affinity import PrefixIndex
 from mesh.daemon.serving.messages import (
     Command,
@@ -50,12 +51,10 @@ from topology import Plan
 #: Of so many requests the site is remembered where they entered.
 RECENT_CALLERS: Final = 16
 #: A job that waits for its turn asks again within this time.
-HOLD_BACK_S: Final = 3.0
+HOLD_BACK_S: Final = TICK_S + CALL_S
 #: Within this time a request that has left one server arrives at the next, and a ring that has lost its first site has
 #: another. After it, the ring's requests wait at the owner.
-TRANSIT_S: Final = 2.0
-#: How often the configurations are compared without a cause, since some of their values expire.
-_LOOK_S: Final = 1.0
+TRANSIT_S: Final = CALL_S
 
 
 class JobTraffic:
@@ -124,7 +123,7 @@ class JobTraffic:
             self._nursery, self._is_handed_on = nursery, is_handed_on
             while not (self.job.ended or is_handed_on()):
                 self.wake()
-                with trio.move_on_after(_LOOK_S):
+                with trio.move_on_after(TICK_S):
                     await self.job.changed()
             if is_handed_on():
                 nursery.cancel_scope.cancel()

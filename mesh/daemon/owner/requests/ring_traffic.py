@@ -15,6 +15,7 @@ from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import LoadedShard
 from mesh.daemon.owner.requests.counters import DraftCounts, RequestTotals
 from mesh.daemon.owner.ring_state import RingState
+from mesh.daemon.owner.timing import RETRY_S, TICK_S
 from mesh.daemon.serving.context_need import ContextNeed
 from mesh.daemon.serving.messages import (
     MAX_ADMITTED,
@@ -43,11 +44,11 @@ from topology.cost.computing import PREFILL_TOKENS
 #: How many reports of ended requests are kept.
 MAX_REPORTS: Final = 50
 #: For so long the requests of a former server count as the ring's: their entry peers bring them to the next one.
-AWAITED_S: Final = 10.0
+AWAITED_S: Final = RETRY_S
 #: A bound for predictions in messages.
 _LONGEST_PREFILL_S: Final = 3600.0
 #: How often the server hears that the ring works although it gives no token.
-_PROGRESS_S: Final = 2.0
+_PROGRESS_S: Final = 2 * TICK_S
 
 
 class Servers(Protocol):
@@ -90,7 +91,7 @@ class RingTraffic:
         self.expected_plan: Plan | None = None
         #: Whether the ring goes on under another owner.
         self.handed_over = False
-        #: See `RingWaits.may_hold`, `RingLosses.sites` and `CacheSizer.note_long_request`.
+        #: See `WokenPlans.may_hold`, `RingLosses.sites` and `CacheSizer.note_long_request`.
         self.may_hold: Callable[[int], Awaitable[bool]] | None = None
         self.lost_sites: Callable[[], Collection[str]] = frozenset
         self.on_long_request: Callable[[], None] = lambda: None

@@ -16,6 +16,7 @@ from mesh.common.concurrency import first_of
 from mesh.daemon.jobs.peers import ClusterView, unheard
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.requests.answers import Answers
+from mesh.daemon.owner.timing import CALL_S, GLANCE_S, STEADY_S, TICK_S
 from mesh.daemon.serving.affinity import PrefixIndex
 from mesh.daemon.serving.messages import Command, Configure, JobConfig, JobDescription, Reply, Report, Resume, Sample
 from mesh.errors import DeadlineExceeded, MeshError, PeerUnreachable, WorkerError
@@ -25,12 +26,10 @@ from topology import Plan
 logger = logging.getLogger(__name__)
 
 #: The timeout of a call, and that of a sample, which waits for its turn at the ring.
-CALL_S: Final = 10.0
-SAMPLE_S: Final = 120.0
+SERVER_CALL_S: Final = 5 * CALL_S
+SAMPLE_S: Final = 2 * STEADY_S
 #: How long a server may take to load the tokenizer, after its site has loaded the first stage.
-OPEN_S: Final = 120.0
-#: The least and the most time between two attempts to reach a server.
-_AGAIN_S, _LONGEST_AGAIN_S = 0.25, 2.0
+OPEN_S: Final = 2 * STEADY_S
 
 
 class Configured(Protocol):
@@ -118,8 +117,8 @@ class ServerLink:
                 self._note_loss(error)
             if self.is_last:
                 return
-            await trio.sleep(_AGAIN_S)
-            with trio.move_on_after(_LONGEST_AGAIN_S):
+            await trio.sleep(GLANCE_S)
+            with trio.move_on_after(2 * TICK_S):
                 await self._is_due.wait()
 
     def _note_loss(self, error: MeshError) -> None:
@@ -181,7 +180,7 @@ class ServerLink:
         title = peer_pb2.Epoch(owner=job.owner, term=job.ownership.term, appointments=job.ownership.appointments)
         call = Configure(next(session.calls), config, task)
         request = peer_pb2.ConfigureRequest(job=job.id, title=title, config=encode(call))
-        timeout_s = SAMPLE_S if isinstance(task, Sample) else CALL_S
+        timeout_s = SAMPLE_S if isinstance(task, Sample) else SERVER_CALL_S
         session.config = _state(config)
         reply = _read(await self._view.peer(self.site).configure(request, timeout_s), Reply)
         session.description = config.description or session.description

@@ -33,21 +33,20 @@ from mesh.daemon.owner.restart.store import MAX_TOMBSTONES, JobStore
 from mesh.daemon.owner.restart.stored import StoredJob
 from mesh.daemon.owner.state.ownership import Ownership
 from mesh.daemon.owner.succession.successor import Adopt
+from mesh.daemon.owner.timing import FRESH_S, PARTITION_S, TICK_S
 from mesh.errors import MeshError
 from mesh.protocol.job_states import JobState
 
 logger = logging.getLogger(__name__)
 
 #: The polling interval without changes: requests extend a keep-alive, and failed writes are retried.
-POLL_S: Final = 2.0
+POLL_S: Final = 2 * TICK_S
 #: The pause after each pass over the jobs: in a large mesh some job always changes.
-PAUSE_S: Final = 0.1
+PAUSE_S: Final = TICK_S / 10
 #: A record is rewritten once requests have extended its keep-alive by this share of the keep-alive time.
 KEEP_ALIVE_STEP: Final = 0.1
-#: The pauses before a job that could not be brought back is tried again.
-FIRST_RETRY_S, LONGEST_RETRY_S = 5.0, 300.0
 #: How long the record of a yielded job stays. Gossip shows by then whether the other owner has kept the job.
-YIELDED_S: Final = 5.0
+YIELDED_S: Final = FRESH_S
 #: Gossip keeps at least this many trailing characters of a model's name.
 _NAME_END: Final = 60
 
@@ -142,7 +141,7 @@ class JobKeeper:
 
         The job's record is either in the store already, or has no plan yet.
         """
-        retries, others = Backoff(FIRST_RETRY_S, LONGEST_RETRY_S), set(sites) - {self._site}
+        retries, others = Backoff(FRESH_S, PARTITION_S), set(sites) - {self._site}
         entry = self._entries[stored.id] = _Entry(stored, stored, is_revived=True, sites=others, retries=retries)
         self._revive(entry)
 

@@ -22,14 +22,15 @@ from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.restart.keeper import JobKeeper
 from mesh.daemon.owner.restart.stored import StoredJob
 from mesh.daemon.owner.succession.claims import claim_of, own_claim
+from mesh.daemon.owner.timing import RETRY_S, TICK_S
 from mesh.weights.locate import shown
 
 logger = logging.getLogger(__name__)
 
-#: How often the jobs of the mesh are compared with the list: several times within `revival.SETTLE_S`.
-POLL_S: Final = 0.5
+#: How often the jobs of the mesh are compared with the list: several times within `GOSSIP_S`.
+POLL_S: Final = TICK_S / 2
 #: A model whose job has gone is begun again after this long. Its successor may only be late.
-RESTART_S: Final = 10.0
+RESTART_S: Final = RETRY_S
 
 
 def key_of(model: ServedModel) -> str:

@@ -18,16 +18,17 @@ from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import ClusterView, has_workers
 from mesh.daemon.owner.dropped import dropped
 from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.owner.planning.capacity import AGAIN_S, LOOK_S, free_units, missing
+from mesh.daemon.owner.planning.capacity import free_units, missing
 from mesh.daemon.owner.planning.drafting import is_draft_back
 from mesh.daemon.owner.planning.estimates import estimate
-from mesh.daemon.owner.planning.former import fits
 from mesh.daemon.owner.restart.stored import StoredJob
 from mesh.daemon.owner.ring_state import WITHOUT_STANDBYS
 from mesh.daemon.owner.rings.runner import RingRunner
+from mesh.daemon.owner.timing import AGAIN_S, GOSSIP_S, TICK_S
 from mesh.errors import PeerBusy, PlanError
 from mesh.protocol.job_states import JobState
 from topology import Plan, TopologyError
+from topology.replan.fit import fits
 from topology.snapshot import Snapshot
 from topology.survival.losses import site_of
 from topology.weights.rules import keeps_stored_plan
@@ -35,9 +36,6 @@ from topology.workers import WorkerState
 
 logger = logging.getLogger(__name__)
 
-#: Within this time after a site has started, gossip has brought its claims and tombstones, and the successors of a job
-#: have noticed that its owner restarted.
-SETTLE_S: Final = 3.0
 #: Within this time a host notices a restart, waits out its lease, and reports the job's workers as idle.
 IDLING_S: Final = 12.0
 
@@ -105,10 +103,11 @@ class Revival:
             while absent := self._absent():
                 more = f" and {len(absent) - 4} more" if len(absent) > 4 else ""
                 self._set_waiting(runner, f"{', '.join(absent[:4])}{more} to start again, {self._wait_s:g} s at most")
-                await trio.sleep(LOOK_S / 2)
+                await trio.sleep(TICK_S / 2)
         self._set_waiting(runner, "")
         if self._sites or self._stored.listed:
-            await trio.sleep(SETTLE_S)
+            # Gossip brings claims and tombstones, and the job's successors notice that its owner has restarted.
+            await trio.sleep(GOSSIP_S)
 
     def _absent(self) -> list[str]:
         """The job's former sites that are neither there nor asleep."""
@@ -124,8 +123,8 @@ class Revival:
         is_same_model = stored.info is not None and stored.info.spec == info.spec
         former = replace(stored.plan, displaces=()) if stored.plan is not None and is_same_model else None
         if former is not None:
-            runner.waits.expect(former)
-        await runner.waits.while_unloaded()
+            runner.woken.expect(former)
+        await runner.while_unloaded()
         if former is not None:
             await self._wait_for_idle_workers(runner.ring.job.id, former)
         while True:
@@ -140,7 +139,7 @@ class Revival:
             except (TopologyError, PlanError, PeerBusy) as error:
                 if fitting is not None:
                     return fitting  # it served without some of its constraints before, too
-                if not isinstance(error, PeerBusy) and await runner.waits.wake_for_plan():
+                if not isinstance(error, PeerBusy) and await runner.woken.wake_for_plan():
                     continue
                 if stored.plan is not None and (lesser := await self._lesser_plan(runner, info)) is not None:
                     return lesser
@@ -153,9 +152,9 @@ class Revival:
                 new_s = estimate(snapshot, runner.ring, plan).transfer.seconds
                 return fitting if keeps_stored_plan(stored_transfer_s=stored_s, new_transfer_s=new_s) else plan
             with trio.move_on_after(AGAIN_S):
-                await trio.sleep(LOOK_S)
-                while free_units(self._view.recent()) == free_units(snapshot):  # noqa: ASYNC110 - as `Shortage` does
-                    await trio.sleep(LOOK_S)
+                await trio.sleep(TICK_S)
+                while free_units(self._view.recent()) == free_units(snapshot):  # noqa: ASYNC110 - the view has no events
+                    await trio.sleep(TICK_S)
 
     def _is_loaded(self, plan: Plan) -> bool:
         """Whether the workers of a plan's first ring have outlived this peer."""
@@ -171,7 +170,7 @@ class Revival:
 
         with trio.move_on_after(IDLING_S):
             while is_in_the_way():  # noqa: ASYNC110 - the view has no events
-                await trio.sleep(LOOK_S / 2)
+                await trio.sleep(TICK_S / 2)
 
     async def _lesser_plan(self, runner: RingRunner, info: ModelInfo) -> Plan | None:
         """A plan that gives up what a recovery would: further rings, standbys, and a part of the context.

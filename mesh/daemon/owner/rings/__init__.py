@@ -1,1 +1,1 @@
-"""A job's rings: `wanted` says which it should have, `reconciler` starts and ends them, and `runner` runs one."""
+"""Carries out what `decision.decide` says: `reconciler` asks it, and `runner` runs the epochs of one ring."""

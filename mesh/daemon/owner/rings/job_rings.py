@@ -11,10 +11,11 @@ import trio
 
 from mesh.daemon.jobs.ids import REPLICA
 from mesh.daemon.jobs.memory import Purpose
+from mesh.daemon.owner.context import Admit, JobContext
 from mesh.daemon.owner.listing import split
 from mesh.daemon.owner.ring_state import WITHOUT_STANDBYS, RingState
-from mesh.daemon.owner.rings.context import Admit, JobContext
 from mesh.daemon.owner.rings.runner import RingRunner
+from mesh.daemon.owner.timing import CALL_S, GOSSIP_S
 from mesh.errors import MeshError
 from mesh.protocol.job_states import JobState
 from mesh.protocol.limits import MAX_TOKENS
@@ -24,7 +25,7 @@ from topology.plan import Plan, device_of
 logger = logging.getLogger(__name__)
 
 #: How long a ring may take to free its memory for another job.
-YIELD_S: Final = 5.0
+YIELD_S: Final = CALL_S + GOSSIP_S
 
 
 class JobRings:
@@ -137,7 +138,7 @@ class JobRings:
         devices = {device_of(shard.key) for shard in plan.shards}
         for other in self:
             if other.ring is not ring and not other.ring.is_placed and devices & other.ring.devices:
-                await other.release_workers(other.ring.plan)
+                await other.give_up_workers()
 
     def take_over(self, owner: str, quiet_s: float) -> None:
         """Prepare to continue all rings of the lost site `owner`, which was last heard `quiet_s` ago."""

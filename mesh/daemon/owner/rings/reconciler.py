@@ -1,31 +1,29 @@
-"""Starts and ends a job's rings and spare workers, so that the job has what the rules in `wanted` ask for.
+"""The one loop that asks `mesh.daemon.owner.decision.decide` what a job does next, and has that done.
 
-`coordinator` runs this loop beside the rings. Every pass has three steps:
+`coordinator` runs it beside the rings. A pass follows each change, each second, and each suspicion that expires:
 
-1. `_observe` collects the facts about the job: its rings, its queue, its quota.
-2. `wanted`, a pure function, says which *parts* the job should have, and why any other part must go.
-3. `reconcile` ends those parts, and starts the missing ones. It waits for neither: a later pass sees the result.
-
-A part is a ring (`job_rings`), or a standby or mirror of some ring (`spares`). A *listed* ring is in the job's plan,
-and a *scaled* ring comes and goes with the load (`scaling`).
+1. It collects the facts: the job's rings, its load, and what the sites report.
+2. `decide`, a pure function, returns the steps.
+3. The rings begin those steps. The loop waits for none of them, because a later pass sees the result.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 import trio
 
+from mesh.daemon.jobs.ids import job_of_ring
 from mesh.daemon.jobs.memory import MIN_IDLE_S, is_idle
-from mesh.daemon.owner.deployment.live_epoch import PING_DEADLINE_S
-from mesh.daemon.owner.planning.demand import Demand
-from mesh.daemon.owner.rings.context import JobContext
-from mesh.daemon.owner.rings.job_rings import JobRings
-from mesh.daemon.owner.rings.scaling import ReplicaPlacer
-from mesh.daemon.owner.rings.spares import Spares
-from mesh.daemon.owner.rings.wanted import (
+from mesh.daemon.owner.context import JobContext
+from mesh.daemon.owner.decision.candidates import Kind as CandidateKind
+from mesh.daemon.owner.decision.decide import decide
+from mesh.daemon.owner.decision.demand import Demand
+from mesh.daemon.owner.decision.facts import Inventory, JobView, RingView
+from mesh.daemon.owner.decision.steps import Drop, End, Load, Prepare, Start, Step, Switch
+from mesh.daemon.owner.decision.wanted import (
     JobFacts,
     Kind,
     ListedFacts,
@@ -33,18 +31,22 @@ from mesh.daemon.owner.rings.wanted import (
     ScaledFacts,
     idle_devices,
     max_rings,
-    wanted,
 )
+from mesh.daemon.owner.planning.capacity import recovery_timeout_s
+from mesh.daemon.owner.rings.job_rings import JobRings
+from mesh.daemon.owner.rings.scaling import ReplicaPlacer
+from mesh.daemon.owner.rings.spares import Spares
+from mesh.daemon.owner.timing import CALL_S, GLANCE_S, TICK_S
+from topology.placement import is_confined, to_leave
+from topology.snapshot import Snapshot
+from topology.survival.losses import site_of
 
-#: The time between two passes, and the same for a job that follows load.
-PASS_S = 0.5
-SCALING_PASS_S = 0.25
 #: The longest time from a reason to end a mirror to the end of its worker.
-MIRRORS_END_S: Final = PASS_S + PING_DEADLINE_S
+MIRRORS_END_S: Final = TICK_S + CALL_S
 
 
 class Reconciler:
-    """Keeps a job's `rings` and their spares as they should be. Its tasks run in `nursery`."""
+    """Brings a job's `rings` to what its specification asks for. Its tasks run in `nursery`."""
 
     def __init__(self, context: JobContext, rings: JobRings, nursery: trio.Nursery) -> None:
         self._context = context
@@ -57,31 +59,94 @@ class Reconciler:
         self._demand = Demand(trio.current_time())
         #: The time of the job's last use, as `_publish_idle` last published it.
         self._published_used_at_s = -math.inf
+        self._published = self._job.observed
+        self._is_due = trio.Event()
+
+    def wake(self) -> None:
+        """Have a pass run as soon as possible."""
+        self._is_due.set()
 
     async def run(self) -> None:
         """Reconcile the job until cancelled."""
-        job = self._job
+        job, looks_at = self._job, trio.current_time() + TICK_S
+        self._nursery.start_soon(self._follow_changes)
         while True:
-            scales = max_rings(job.wanted, is_on_demand=bool(job.keep_alive_s)) > 1
-            await trio.sleep(SCALING_PASS_S if scales else PASS_S)
-            self.reconcile()
+            self._is_due = trio.Event()
+            self._reconcile()
+            now = trio.current_time()
+            scales = max_rings(job.wanted, is_on_demand=bool(job.keep_alive_s)) > 1  # its queue is sampled more often
+            with trio.move_on_at(
+                min(looks_at, job.suspicions.next_expiry_s(now), now + GLANCE_S if scales else math.inf)
+            ):
+                await self._is_due.wait()
+            if trio.current_time() >= looks_at:
+                looks_at = trio.current_time() + TICK_S
+                self._look()
             if scales or job.keep_alive_s:
                 self._publish_idle()
 
-    def reconcile(self) -> None:
-        """Begin to end each part that the job should not have, and to start each that it lacks."""
-        if self._job.plan is None or self._job.ended or self._rings.lead.info is None:
+    async def _follow_changes(self) -> None:
+        while True:
+            await self._job.changed()
+            self.wake()
+
+    def _look(self) -> None:
+        """Let the proposers watch the mesh, and publish what the hosts newly report about the job's workers."""
+        for runner in self._rings:
+            runner.look()
+        if self._published != (observed := self._job.observe()):
+            self._published = observed
+            self._job.notify()
+            self._context.control.on_change()
+
+    def _reconcile(self) -> None:
+        if self._job.ended:
             return
-        spares = {runner.ring.id: runner.spares for runner in self._rings if runner.spares}
-        parts, dismissed = wanted(self._observe(spares.values()))
-        for part, reason in dismissed.items():
-            if part.kind is Kind.MIRROR:
-                spares[part.ring].dismiss(part.worker, reason)
-            else:
-                self._rings.end(part.ring, reason)
-                self._demand.changed()
-        for part in parts:
-            self._ensure(part, spares)
+        runners = {runner.ring.id: runner for runner in self._rings}
+        spares = {name: runner.spares for name, runner in runners.items() if runner.spares}
+        has_model = self._job.plan is not None and self._rings.lead.info is not None
+        load = self._observe_load(spares.values()) if has_model else None
+        steps = self._decide(self._context.view.recent(), load)
+        if any(map(_rests_on_mesh, steps)):  # the cached snapshot may be some seconds old
+            steps = self._decide(self._context.view.snapshot(), load)
+        for step in steps:
+            match step:
+                case Start(part):
+                    self._ensure(part, spares)
+                case End(Part(Kind.MIRROR, ring, worker), why):
+                    spares[ring].dismiss(worker, why)
+                case End(part, why):
+                    self._rings.end(part.ring, why)
+                    self._demand.changed()
+                case _:
+                    runners[step.ring].perform(step)
+
+    def _decide(self, snapshot: Snapshot, load: JobFacts | None) -> list[Step]:
+        job, rings = self._job, [runner.observe(snapshot) for runner in self._rings]
+        view = JobView(job.wanted, rings, recovery_timeout_s(job), job.is_desired, bool(job.overdue), load)
+        candidates = {runner.ring.id: list(runner.candidates) for runner in self._rings}
+        return decide(view, self._inventory(snapshot, rings), job.suspicions, candidates, trio.current_time())
+
+    def _inventory(self, snapshot: Snapshot, rings: Sequence[RingView]) -> Inventory:
+        """What the sites report that have workers of the job, or should have."""
+        job, view = self._job, self._context.view
+        hosts = {site.name for site in snapshot.sites if any(job_of_ring(each.ring) == job.id for each in site.workers)}
+        hosts.update(site_of(worker) for ring in rings for worker in ring.workers)
+        workers = {site: own for site in sorted(hosts) if (own := view.workers(site))}
+        terms = {site: view.terms(site).get(job.id) for site in workers}
+        excluded: dict[str, str] = {}
+        if is_confined(job.wanted):
+            plans = [candidate.plan for runner in self._rings for candidate in runner.candidates]
+            proposed = (site for plan in plans for site in (*plan.sites, *(each.site for each in plan.standbys)))
+            excluded = to_leave(hosts.union(proposed), snapshot, job.wanted, view.trusts)
+        return Inventory(
+            snapshot,
+            workers,
+            drained=frozenset(site for site in hosts if view.is_drained(site) and view.alive(site)),
+            leaving=frozenset(filter(view.is_leaving, hosts)),
+            foreign=frozenset(site for site, term in terms.items() if term and term.holder != job.owner),
+            excluded=excluded,
+        )
 
     def _ensure(self, part: Part, spares: Mapping[str, Spares]) -> None:
         """Start a wanted part, unless it is running already. `spares` has the spares of each ring, by its id."""
@@ -99,7 +164,7 @@ class Reconciler:
                 taken = self._placer.taken().union(mirror.offer.standby.key for mirror in job.mirrors)
                 spares[part.ring].place_mirrors(idle_devices(self._context.view.recent(), job.wanted, job.owner, taken))
 
-    def _observe(self, spares: Collection[Spares]) -> JobFacts:
+    def _observe_load(self, spares: Collection[Spares]) -> JobFacts:
         """Take a sample of the job's load, and return all facts that `wanted` needs."""
         job = self._job
         requests = self._context.control.requests
@@ -155,3 +220,10 @@ class Reconciler:
             job.idle = idle
             self._published_used_at_s = job.used_at_s
             self._context.control.on_change()
+
+
+def _rests_on_mesh(step: Step) -> bool:
+    """Whether stale figures could have caused a step that changes a ring. A takeover waits for no snapshot."""
+    if isinstance(step, Switch):
+        return step.candidate is not None and step.candidate.kind > CandidateKind.GIVEN
+    return isinstance(step, Drop | Prepare | Load)

@@ -18,12 +18,13 @@ import trio
 
 from mesh.common.backoff import Backoff
 from mesh.daemon.jobs.memory import may_add_replica, replica_purpose
-from mesh.daemon.owner.planning.demand import Demand
+from mesh.daemon.owner.context import JobContext
+from mesh.daemon.owner.decision.demand import Demand
+from mesh.daemon.owner.decision.wanted import idle_devices
 from mesh.daemon.owner.planning.estimates import estimate
 from mesh.daemon.owner.ring_state import SCALED, RingState
-from mesh.daemon.owner.rings.context import JobContext
 from mesh.daemon.owner.rings.job_rings import JobRings
-from mesh.daemon.owner.rings.wanted import idle_devices
+from mesh.daemon.owner.timing import AGAIN_S, STEADY_S, TICK_S
 from mesh.errors import MeshError, PlanError, QuotaExceeded
 from topology import Plan
 from topology.plan import device_of
@@ -34,10 +35,6 @@ logger = logging.getLogger(__name__)
 
 #: A replica may take this many times as long for a token as the job's oldest ring. Waiting would be faster otherwise.
 MAX_SLOWDOWN: Final = 3.0
-#: The first and the longest pause after a replica has found no place, or has failed.
-AGAIN_FIRST_S, AGAIN_LONGEST_S = 1.0, 15.0
-#: The pause after sites were woken for a replica, or none could be.
-WAKE_AGAIN_S: Final = 60.0
 
 
 class ReplicaPlacer:
@@ -46,7 +43,7 @@ class ReplicaPlacer:
     def __init__(self, context: JobContext, rings: JobRings) -> None:
         self._context, self._job, self._view = context, context.job, context.view
         self._rings, self._requests = rings, context.control.requests
-        self._backoff = Backoff(AGAIN_FIRST_S, AGAIN_LONGEST_S)
+        self._backoff = Backoff(TICK_S, AGAIN_S / 2)
         #: When the next attempt may begin, and when sites may be woken again. Infinite while one is under way.
         self.again_at = self._wakes_at = -math.inf
         self._queued_s = 0.0
@@ -59,7 +56,7 @@ class ReplicaPlacer:
     def add(self, demand: Demand, nursery: trio.Nursery) -> None:
         """Begin an attempt to add a replica, whose tasks run in `nursery`."""
         if not may_add_replica(self._requests.callers_quotas):
-            self.again_at = trio.current_time() + AGAIN_FIRST_S
+            self.again_at = trio.current_time() + TICK_S
             return
         self.again_at, self._queued_s = math.inf, demand.lasting_s
         nursery.start_soon(self._attempt, demand, nursery)
@@ -98,7 +95,7 @@ class ReplicaPlacer:
         except MeshError as error:
             logger.info("job %s wakes no site for a replica: %s", self._job.id, error)
         finally:
-            self._wakes_at = trio.current_time() + WAKE_AGAIN_S
+            self._wakes_at = trio.current_time() + STEADY_S
 
     def taken(self) -> frozenset[str]:
         """The devices (`site/device`) that are busy, have a ring of the job, or compute its model wrongly.

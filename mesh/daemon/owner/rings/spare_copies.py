@@ -18,15 +18,13 @@ from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.deployment.prefetch import changed_shards, prefetch
 from mesh.daemon.owner.planning.drafting import assigned
 from mesh.daemon.owner.rings.runner import RingRunner
+from mesh.daemon.owner.timing import OUTAGE_S, RETRY_S
 from mesh.errors import MeshError
 from topology.plan import Plan, Shard
 from topology.snapshot import Snapshot
 from topology.weights.disks import Disks, with_layers
 
 logger = logging.getLogger(__name__)
-
-#: The first and the longest pause after a site has failed to fetch a copy.
-RETRY_FIRST_S, RETRY_LONGEST_S = 10.0, 600.0
 
 
 class _Copy(NamedTuple):
@@ -51,7 +49,7 @@ class SpareCopies:
         self._running: tuple[_Copy, trio.CancelScope] | None = None
         #: By site: when to ask it again after a failure.
         self._retry_at: dict[str, float] = {}
-        self._backoffs: dict[str, Backoff] = defaultdict(lambda: Backoff(RETRY_FIRST_S, RETRY_LONGEST_S))
+        self._backoffs: dict[str, Backoff] = defaultdict(lambda: Backoff(RETRY_S, OUTAGE_S))
         self._total_bytes = 0
         self._announced_disks = LastResult(Disks)
         self._disks = LastResult(Disks)

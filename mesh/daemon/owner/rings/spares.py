@@ -9,18 +9,17 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Final
 
 import trio
 
-from mesh.daemon.owner.deployment.deploy import release
-from mesh.daemon.owner.deployment.live_epoch import PING_DEADLINE_S, LiveEpoch
+from mesh.daemon.owner.context import JobContext
+from mesh.daemon.owner.decision.suspicions import Charge
+from mesh.daemon.owner.decision.wanted import KEEP_S, MirrorFacts, SpareFacts, allows_mirrors, is_vacant
+from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
 from mesh.daemon.owner.deployment.migration import displaced_standbys
 from mesh.daemon.owner.deployment.standbys import Standbys
-from mesh.daemon.owner.ring_state import wire_epoch
-from mesh.daemon.owner.rings.context import JobContext
-from mesh.daemon.owner.rings.wanted import KEEP_S, MirrorFacts, SpareFacts, allows_mirrors, is_vacant
 from mesh.errors import MeshError
 from topology.cost.computing import PREFILL_TOKENS
 from topology.plan import Plan, Standby
@@ -35,10 +34,9 @@ MAX_CANDIDATES: Final = 16
 
 @dataclass
 class MirrorHistory:
-    """By `site/device`, over all epochs of a ring: when its mirror was last needed, and until when it gets none."""
+    """By `site/device`, over all epochs of a ring: when its mirror was last needed."""
 
     needed_at: dict[str, float] = field(default_factory=dict)
-    avoided_until: dict[str, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +62,7 @@ class Spares:
         self._running: dict[str, tuple[trio.CancelScope, float]] = {}
         #: When each standby has last failed. Empty until `allow_standbys`.
         self._failed_at: dict[str, float] = {}
-        self._has_mirrors = False
+        self._are_mirrors_allowed = False
         #: The plan that the ring migrates to.
         self._following: Plan | None = None
         self._long_since, self._asked_at, self._asked_positions = math.inf, -math.inf, 0
@@ -77,29 +75,34 @@ class Spares:
 
     def allow_mirrors(self) -> None:
         """Let automatic mirrors start, and those of the epoch before go on."""
-        self._has_mirrors = True
+        self._are_mirrors_allowed = True
         self._context.control.reconcile()
 
-    async def yield_to(self, following: Plan) -> None:
-        """End the spares that are in the way of a migration to `following`, until `take_back`.
+    @property
+    def _has_mirrors(self) -> bool:
+        return self._are_mirrors_allowed and self._following is None
+
+    def yield_to(self, following: Plan) -> None:
+        """Stop the spares that are in the way of a migration to `following`, until `take_back`.
 
         Those are all automatic mirrors, and the standbys whose worker gets other layers: it holds one part at a time.
         """
-        self._has_mirrors, self._following = False, following
-        ended = [self._drop(each.offer.standby.key) for each in self._ring.standbys.mirrors]
-        for standby in self._displaced():
-            self._cancel(standby.key)
-            ended.append(standby)
-        for standby in ended:
-            await self._release(standby)
+        self._following = following
+        for mirror in self._ring.standbys.mirrors:
+            self._drop(mirror.offer.standby.key)
+        for worker in self.displaced:
+            self._cancel(worker)
 
     def take_back(self) -> None:
         """Let the standbys that have yielded start again, because the migration was given up."""
         self._following = None
         self._context.control.reconcile()
 
-    def _displaced(self) -> list[Standby]:
-        return [] if self._following is None else displaced_standbys(self._live.plan, self._following)
+    @property
+    def displaced(self) -> frozenset[str]:
+        """The standbys (`site/device`) that have yielded."""
+        standbys = [] if self._following is None else displaced_standbys(self._live.plan, self._following)
+        return frozenset(each.key for each in standbys)
 
     def _cancel(self, worker: str) -> None:
         if worker in self._running:
@@ -108,7 +111,7 @@ class Spares:
     def observe(self, now: float) -> SpareFacts:
         """Sample the ring's texts, and describe its spares."""
         serving, mirrors = self._live.serving, self._ring.standbys.mirrors
-        displaced = {each.key for each in self._displaced()}
+        displaced = self.displaced
         standbys = {worker: now - at for worker, at in self._failed_at.items() if worker not in displaced}
         if not self._has_mirrors:
             return SpareFacts(self._ring.id, standbys)
@@ -171,37 +174,30 @@ class Spares:
             self.dismiss(worker, failure or "it has failed")
 
     def dismiss(self, worker: str, reason: str) -> None:
-        """End an automatic mirror and its worker."""
+        """End an automatic mirror."""
         logger.info("job %s gives up its mirror on %s: %s", self._ring.id, worker, reason)
         if (now := trio.current_time()) - self._history.needed_at[worker] < KEEP_S:
-            self._history.avoided_until[worker] = now + KEEP_S
-        self._nursery.start_soon(self._release, self._drop(worker))
+            self._ring.job.suspicions.add(self._ring.id, Charge.LOST_MIRROR, worker, now)
+        self._drop(worker)
 
-    def _drop(self, worker: str) -> Standby:
+    def _drop(self, worker: str) -> None:
         state = self._ring.standbys.stopped(worker, failed=False)
         mirrors = {each.offer.standby.key: each for each in state.mirrors}
-        dropped = mirrors.pop(worker)
+        del mirrors[worker]
         self._cancel(worker)
         self._ring.set_standbys(state.mirrored(mirrors.values()))
         self._context.control.on_change()
-        return dropped.offer.standby
-
-    async def _release(self, standby: Standby) -> None:
-        live, former = self._live, replace(self._live.plan, standbys=(standby,))
-        kept = replace(live.plan, standbys=tuple(each for each in live.plan.standbys if each != standby))
-        with trio.move_on_after(PING_DEADLINE_S, shield=True):
-            await release(live.view, former, kept, job=self._ring.id, epoch=wire_epoch(live.ring), lost=())
 
     def place_mirrors(self, idle: Mapping[str, Device]) -> None:
         """Ask the planner for mirrors on those of the `idle` devices that are vacant, at sites outside the ring."""
         view, plan, now = self._context.view, self._live.plan, trio.current_time()
         self._asked_at, self._asked_positions = now, self._live.serving.positions
         rtts_s = {link.target: link.rtt_s for link in view.recent().links if link.source == plan.ring[0]}
-        held = self._held_devices()
+        held, avoided = self._held_devices(), self._ring.job.suspicions.of(self._ring.id, Charge.LOST_MIRROR, now)
         vacant = {
             key: rtts_s.get(site, math.inf)
             for key, device in idle.items()
-            if (site := key.partition("/")[0]) not in plan.sites and now >= self._history.avoided_until.get(key, now)
+            if (site := key.partition("/")[0]) not in plan.sites and key not in avoided
             if is_vacant(device, is_held=key in held, lent_bytes=view.lent_bytes(site))
         }
         if vacant:

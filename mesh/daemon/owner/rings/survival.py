@@ -20,16 +20,16 @@ from typing import Final, NamedTuple
 import trio
 
 from mesh.common.memo import LastResult
-from mesh.daemon.owner.listing import joined
+from mesh.daemon.owner.context import JobContext
+from mesh.daemon.owner.listing import joined, ring_index
 from mesh.daemon.owner.planning.capacity import free_units
 from mesh.daemon.owner.planning.estimates import with_stores
 from mesh.daemon.owner.planning.fallback_plans import FallbackNeed, FallbackPlans
-from mesh.daemon.owner.planning.former import ring_index
 from mesh.daemon.owner.ring_state import RingState
-from mesh.daemon.owner.rings.context import JobContext
 from mesh.daemon.owner.rings.job_rings import JobRings
 from mesh.daemon.owner.rings.runner import RingRunner
 from mesh.daemon.owner.rings.spare_copies import SpareCopies
+from mesh.daemon.owner.timing import RETRY_S, TICK_S
 from mesh.errors import MeshError
 from mesh.protocol.job_states import JobState
 from mesh.protocol.survival import GoalState, SiteLoss, Survival
@@ -46,10 +46,10 @@ from topology.weights.rules import SpareFacts, spare_scope
 
 logger = logging.getLogger(__name__)
 
-LOOK_S: Final = 2.0
+LOOK_S: Final = 2 * TICK_S
 #: A goal has to be unmet for this long before the planner is asked for other means, and so long between two questions.
 #: Until then the present means may come back by themselves.
-RESTORE_S: Final = 10.0
+RESTORE_S: Final = RETRY_S
 #: The weight of the newest sample in a job's `recent_positions`.
 _SMOOTHING: Final = 0.1
 _LOADING: Final = "a ring or a standby is still loading"

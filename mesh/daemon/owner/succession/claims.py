@@ -13,6 +13,7 @@ from mesh.common.memo import once_per_document
 from mesh.daemon.jobs.ids import id_is_of
 from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.timing import FRESH_S
 from mesh.protocol.job_states import JobState
 from mesh.protocol.observed import Observed
 
@@ -20,7 +21,7 @@ from mesh.protocol.observed import Observed
 WITHDRAWN, FINISHED = "withdrawn", str(JobState.FINISHED)
 #: How long a job stays listed after gossip has declared its owner dead. The first successor takes a second or two to
 #: publish the job, and the second successor waits five seconds for the first.
-SUCCEEDED_S = 10.0
+SUCCEEDED_S = 2 * FRESH_S
 
 #: Whether a job of this id is the site's, by the appointments that it publishes: `Appointments.prove`.
 Proves = Callable[[str, str, Any], bool]

@@ -15,6 +15,7 @@ from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.succession.order import successors
 from mesh.daemon.owner.succession.record import pack_job
+from mesh.daemon.owner.timing import TICK_S
 from mesh.daemon.owner.workload import Workload
 from mesh.errors import JobNotFound, MeshError, NotAllowed
 from mesh.wire.v1 import peer_pb2
@@ -23,11 +24,11 @@ from topology.placement import is_confined, to_leave
 logger = logging.getLogger(__name__)
 
 #: Changes are batched for this long.
-BATCH_S: Final = 0.2
+BATCH_S: Final = TICK_S / 5
 #: The interval of empty heartbeat records, because a connection to a dead machine looks open for a long time.
-HEARTBEAT_S: Final = 1.0
+HEARTBEAT_S: Final = TICK_S
 #: How often the successors are chosen again.
-APPOINT_S: Final = 1.0
+APPOINT_S: Final = TICK_S
 
 Send = Callable[[peer_pb2.JobRecord], Awaitable[None]]
 

@@ -38,6 +38,7 @@ from mesh.daemon.owner.registry import Registry, Takeover
 from mesh.daemon.owner.succession.claims import FINISHED, Claim, Orphans, claim_of, own_claim
 from mesh.daemon.owner.succession.record import RecordedJob
 from mesh.daemon.owner.succession.verdict import SuccessionVerdict, judge
+from mesh.daemon.owner.timing import CALL_S, FRESH_S, GOSSIP_S, STEADY_S, TICK_S
 from mesh.errors import JobFailed, JobNotFound, MeshError, ModelMissing, NotAllowed, PeerUnreachable, RequestError
 from mesh.identity.errors import says_revoked
 from mesh.rpc.patience import allowance_s
@@ -46,33 +47,33 @@ from mesh.wire.v1 import peer_pb2
 logger = logging.getLogger(__name__)
 
 #: Claims are compared whenever another site's jobs change, and so often. This site's own claims change, too.
-COMPARE_S: Final = 5.0
+COMPARE_S: Final = FRESH_S
 #: The pause before a successor looks again what it has to do.
-RETRY_S: Final = 0.1
+RETRY_S: Final = TICK_S / 10
 #: An owner that is silent for this long may be lost, whatever gossip says. It sends a record once a second.
-SILENT_S: Final = 3.0
+SILENT_S: Final = TICK_S + CALL_S
 #: The timeout for the owner's reply when the successor resubscribes after a silence.
 ANSWER_S: Final = 1.5
 #: How long the first successor may take to publish that the job is its own, before the next one tries.
-EARLIER_S: Final = 5.0
+EARLIER_S: Final = CALL_S + GOSSIP_S
 #: Within this time an heir has sent its record to its own successors, or gossip has found it lost.
-HEIR_S: Final = 15.0
+HEIR_S: Final = 3 * EARLIER_S
 #: Within this time an owner that is going has stopped answering hosts.
-RELEASED_S: Final = 1.0
+RELEASED_S: Final = CALL_S / 2
 #: Successors preload a job's tokenizer after following the job for this long. Shorter jobs are not worth that.
 SETTLED_S: Final = 3.0
 #: How often successors ping the job's sites. Plans change, peers restart, and gRPC closes idle connections.
-WARM_S: Final = 60.0
+WARM_S: Final = STEADY_S
 #: A site that has not compared claims for this long, by its wall clock, was asleep.
 ASLEEP_S: Final = 3 * COMPARE_S
 #: A successor that has not looked after a job for this long was asleep or frozen, and its gossip is outdated.
-STALLED_S: Final = 8.0
+STALLED_S: Final = SILENT_S + EARLIER_S
 #: Sites that are lost within this time of each other are taken to have one cause: the line of this site.
-TOGETHER_S: Final = 60.0
+TOGETHER_S: Final = STEADY_S
 #: Within this time after two sites can talk again, gossip has brought each the other's present claim.
 REFRESHED_S: Final = 2.0
 #: A provisional owner that has been among other sites for this long, without meeting another owner, is the owner.
-UNCONTESTED_S: Final = 30.0
+UNCONTESTED_S: Final = STEADY_S / 2
 #: How many sites a successor pings to learn whether it is cut off.
 WITNESSES: Final = 8
 

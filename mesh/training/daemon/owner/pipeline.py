@@ -25,7 +25,7 @@ from mesh.daemon.jobs.progress import JobProgress, LoadProgress, LoadStep
 from mesh.daemon.owner.deployment.deploy import on_all
 from mesh.daemon.owner.deployment.outcomes import ShardFailed
 from mesh.daemon.owner.ring_state import wire_epoch
-from mesh.daemon.owner.workload import FREED_S
+from mesh.daemon.owner.timing import GOSSIP_S
 from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.errors import JobFailed, MeshError, ModelError, NotAllowed, PeerUnreachable, PlanError, RequestError
 from mesh.protocol.job_states import JobState
@@ -162,11 +162,11 @@ class PipelineSupervisor:
 
     async def _place(self) -> Stages:
         """Plan the stages, and wait for sites or memory if that may help. Raises PlanError or JobFailed."""
-        patience_s = (self._constraints.recovery_timeout or RECOVERY_S) if self._began else FREED_S
+        patience_s = (self._constraints.recovery_timeout or RECOVERY_S) if self._began else GOSSIP_S
         until, why = trio.current_time() + patience_s, ""
         tried: object = None
         if not self._began and self._left_out().keys() - self._avoided.keys():
-            await trio.sleep(FREED_S)  # a named site may have just come up
+            await trio.sleep(GOSSIP_S)  # a named site may have just come up
         while True:
             left_out = dict.fromkeys(self._report.empty, "it has no data") | self._left_out()
             snapshot = self._placer.usable(self._view.snapshot().without_workers([self._job.id]), left_out)

@@ -27,7 +27,8 @@ from mesh.daemon.owner.deployment.outcomes import ShardFailed
 from mesh.daemon.owner.deployment.routes import Pair
 from mesh.daemon.owner.requests.no_requests import NoRequests
 from mesh.daemon.owner.ring_state import wire_epoch
-from mesh.daemon.owner.workload import FREED_S, Workload
+from mesh.daemon.owner.timing import GOSSIP_S
+from mesh.daemon.owner.workload import Workload
 from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.errors import JobFailed, MeshError, NotAllowed, PeerUnreachable, PlanError, RequestError
 from mesh.processes.libraries import has_pytorch, needs_pytorch
@@ -107,7 +108,7 @@ class TrainingRun(Workload):
         self._began = False
         self._gather_by = math.inf
         self._ready_at = math.inf
-        #: When the search for sites began. Memory that another job has just freed is visible everywhere `FREED_S`
+        #: When the search for sites began. Memory that another job has just freed is visible everywhere `GOSSIP_S`
         #: later.
         self._since = math.inf
         self._setbacks = Setbacks()
@@ -236,7 +237,7 @@ class TrainingRun(Workload):
             return any(each.flops for site in sites for each in site.devices)
 
         if not (has_pytorch() or is_offered()):
-            await trio.sleep(FREED_S)  # a site that has it may be joining
+            await trio.sleep(GOSSIP_S)  # a site that has it may be joining
             if not is_offered():
                 raise PlanError(needs_pytorch(f"training at {self.job.owner}"))
 
@@ -250,7 +251,7 @@ class TrainingRun(Workload):
             self._error = (
                 RequestError(self._why()) if is_empty else JobFailed(f"no site is left to train: {self._why()}")
             )
-        elif not self._began and trio.current_time() > self._since + FREED_S:
+        elif not self._began and trio.current_time() > self._since + GOSSIP_S:
             self._error = PlanError(f"no site can take part in the training: {self._why()}")
 
     @property
@@ -384,7 +385,7 @@ class TrainingRun(Workload):
         missing = self._spec.sites - self._members.keys() - self._report.empty
         unfit = sorted(missing.difference(self._invited))
         # A named site may have just come up or freed its memory.
-        if unfit and trio.current_time() >= self._since + FREED_S and self._error is None:
+        if unfit and trio.current_time() >= self._since + GOSSIP_S and self._error is None:
             why = "; ".join(f"{site}: {self._absent.get(site, 'it is not there')}" for site in unfit)
             self._error = PlanError(f"data names a site that cannot train ({why}): mend that, or leave it out of data")
         return not missing

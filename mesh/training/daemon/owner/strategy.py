@@ -8,7 +8,7 @@ from dataclasses import replace
 import trio
 
 from mesh.daemon.jobs.peers import ClusterView
-from mesh.daemon.owner.workload import FREED_S
+from mesh.daemon.owner.timing import GOSSIP_S
 from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.errors import PlanError, RequestError
 from mesh.protocol.job_states import JobState
@@ -73,7 +73,7 @@ async def _lacking(placer: StagePlacer, view: ClusterView) -> str:
     snapshot = view.snapshot()
     everything = {f"{site.name}/{each.name}": each.memory_bytes for site in snapshot.sites for each in site.devices}
     if placer.lacking(snapshot) and not placer.lacking(snapshot.with_freed(everything)):
-        await trio.sleep(FREED_S)
+        await trio.sleep(GOSSIP_S)
     return placer.lacking(view.snapshot())
 
 

@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from mesh.daemon.owner.planning.move_rules import TRIAL_S, has_lost, is_slower, shunned_s
+from mesh.daemon.owner.decision.move_rules import TRIAL_S, has_lost, is_slower, shunned_s
 from mesh.daemon.owner.state.speed import slow_devices
 from mesh.daemon.serving.pace import WINDOWS, Pace
 from topology.plan import Plan, device_of
@@ -63,16 +63,16 @@ class Trials:
         slowest_s = max(trial.former.predicted.token_ms / 1e3, trial.former_pace.token_s)
         planned_slowdown = trial.following.predicted.token_ms / 1e3 / slowest_s
         if not has_lost(plan, pace, trial.former, trial.former_pace, planned_slowdown):
-            self._defeats.pop(devices_of(plan), None)
+            self._defeats.pop(plan.devices, None)
             return None
         self.defeat(plan, pace, now)
         return trial.former
 
     def defeat(self, plan: Plan, pace: Pace, now: float) -> None:
         """Record that a plan's devices have lost a trial with this pace."""
-        earlier = self._defeats.get(devices_of(plan))
+        earlier = self._defeats.get(plan.devices)
         trials = earlier.trials + 1 if earlier else 1
-        self._defeats[devices_of(plan)] = _Defeat(pace, trials, until_s=now + shunned_s(trials))
+        self._defeats[plan.devices] = _Defeat(pace, trials, until_s=now + shunned_s(trials))
 
     def shunned(self, pace: Pace | None, now: float) -> list[frozenset[str]]:
         """The sets of devices that a ring with this pace may not try now."""
@@ -81,11 +81,6 @@ class Trials:
             for devices, defeat in self._defeats.items()
             if now < defeat.until_s and not (pace and is_slower(pace, defeat.pace))
         ]
-
-
-def devices_of(plan: Plan) -> frozenset[str]:
-    """The devices (`site/device`) of a plan's ring."""
-    return frozenset(device_of(shard.key) for shard in plan.shards)
 
 
 def _layout(plan: Plan) -> list[object]:

@@ -13,25 +13,24 @@ import math
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from functools import partial
-from typing import Final, Protocol
+from typing import Protocol
 
 import trio
 
+from mesh.common.concurrency import first_of
 from mesh.daemon.jobs.memory import Claimant, context_purpose
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.rights import User
+from mesh.daemon.owner.decision.candidates import Candidate, Kind
 from mesh.daemon.owner.deployment.eviction import evict_for
 from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
-from mesh.daemon.owner.deployment.outcomes import PlanChange
-from mesh.daemon.owner.deployment.prefetch import prefetch_beside
 from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.owner.planning.drafting import assigned
 from mesh.daemon.owner.planning.planning import RingPlanner
-from mesh.daemon.owner.planning.sizing import LOOK_S
 from mesh.daemon.owner.planning.waking import Waking
-from mesh.daemon.owner.ranking import Change
+from mesh.daemon.owner.proposals.table import CandidateTable, Fate
 from mesh.daemon.owner.ring_state import RingState
+from mesh.daemon.owner.timing import AGAIN_S, GLANCE_S, TICK_S
 from mesh.daemon.serving.messages import Grow
 from mesh.errors import MeshError
 from topology import Plan, TopologyError
@@ -39,15 +38,13 @@ from topology.cache_size import CacheSize, explained, without_spare
 
 logger = logging.getLogger(__name__)
 
-#: After a context has found no room, prompts that fit without it do not ask again for so long.
-AGAIN_S: Final = 30.0
-
 
 class Ring(Protocol):
     """The members of `mesh.daemon.owner.rings.runner.RingRunner` that growth needs."""
 
     ring: RingState
     planning: RingPlanner
+    candidates: CandidateTable
 
     @property
     def waking(self) -> Waking: ...
@@ -74,6 +71,7 @@ class ContextGrowth:
         self._view = view
         self._rings = rings
         self._lock = trio.Lock()
+        #: After a context has found no room, prompts that fit without it do not ask again until this time.
         self._again_at = -math.inf
 
     def _longest_first(self) -> list[Ring]:
@@ -140,7 +138,7 @@ class ContextGrowth:
 
         self._spawn(grow)  # a transfer outlasts the submission's call. Requests that need the context wait for it
         while not (is_done.is_set() or self._is_fetching):
-            with trio.move_on_after(LOOK_S):
+            with trio.move_on_after(GLANCE_S):
                 await is_done.wait()
         return has_room
 
@@ -154,11 +152,11 @@ class ContextGrowth:
                 return
             if job.is_ready and job.has_replaced_files:
                 return  # it gives its memory up only after this request
-            with trio.move_on_after(LOOK_S):
+            with trio.move_on_after(GLANCE_S):
                 await job.changed()
 
     async def _grow(self, context: int, user: User, *, is_firm: bool) -> bool:
-        """End the epoch of a ring for a plan with at least `context` tokens. Returns whether any has such a plan."""
+        """Propose a plan for some ring with at least `context` tokens. Returns whether any has such a plan."""
         if await self._can_reload():
             for runner in self._longest_first():
                 if await self._grow_ring(runner, context, user, is_firm=is_firm):
@@ -181,13 +179,15 @@ class ContextGrowth:
             claimant = claimant._replace(purpose=context_purpose(user.quota, more_bytes))
             if spared := set(plan.displaces).difference(each.id for each in runner.planning.victims(claimant)):
                 evictable = [each for each in evictable if each.id not in spared]
+            elif runner.serving_epoch() != serving:
+                await self._wait_settled()
             elif (layers := _layers(plan)) not in {*fetched, _layers(live.plan)}:
-                try:
-                    if await self._fetch(runner, plan, serving):
-                        fetched.add(layers)
-                except MeshError as error:
-                    logger.warning("job %s lacks the weights for context %d: %s", job.id, context, error)
+                if (fate := await self._fetch(runner, plan)) is Fate.FAILED:
                     return False
+                if fate is Fate.FETCHED:
+                    fetched.add(layers)
+                else:
+                    await trio.sleep(TICK_S)
                 await self._wait_settled()
             elif answering := await evict_for(self._view, claimant, plan.displaces):
                 evictable = [each for each in evictable if each.id not in answering]
@@ -196,23 +196,26 @@ class ContextGrowth:
                     job.constrain(context=context)
                     plan = explained(without_spare(plan), job.wanted)
                 logger.info("job %s grows to context %d at %s", ring.id, plan.context, ", ".join(plan.sites))
-                live.end(PlanChange(replace(plan, displaces=())))
+                resize = Candidate(replace(plan, displaces=()), Kind.RESIZE, trio.current_time())
+                if await runner.candidates.offer(resize) is Fate.DROPPED:
+                    await trio.sleep(TICK_S)
+                    continue
                 while ring.epoch == live.epoch and not (ring.ended or ring.waiting):
                     await ring.changed()
                 return True
         return False
 
-    async def _fetch(self, runner: Ring, plan: Plan, serving: tuple[LiveEpoch, ModelInfo]) -> bool:
-        """Bring a plan's weights to disk. Returns False if the ring or the sites change meanwhile. Raises MeshError."""
+    async def _fetch(self, runner: Ring, plan: Plan) -> Fate:
+        """Have a plan's weights brought to disk while the ring serves."""
 
-        def is_wanted() -> bool:
+        async def note_delay() -> Fate:
+            await trio.sleep(TICK_S)
             self._is_fetching = True
-            return runner.serving_epoch() == serving
+            await trio.sleep_forever()
 
-        ring = runner.ring
+        growth = Candidate(plan, Kind.GROWTH, trio.current_time(), why=f"it needs context {plan.context}")
         try:
-            with ring.moving(Change.FORCED_MOVE, plan):
-                return await prefetch_beside(self._view, ring, plan, is_wanted, assigned(serving[1], plan, ring))
+            return await first_of(partial(runner.candidates.offer, growth), note_delay)
         finally:
             self._is_fetching = False
 

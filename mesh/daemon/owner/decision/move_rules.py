@@ -93,6 +93,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from mesh.daemon.owner.timing import MEMORY_S, OUTAGE_S, STEADY_S
 from mesh.daemon.serving.pace import Pace
 from topology.plan import Plan
 from topology.replan.keep import STAY, TOLERANCE
@@ -105,18 +106,13 @@ _LENGTH_FACTOR: Final = 2
 _MOVED_SHARE: Final = 1 / 3
 #: Rule 2. Congestion lasts 24 minutes on average (Greyhound, USENIX ATC 2025).
 LINK_REMEMBERED_S: Final = 1800.0
-#: Rule 4: how long a change must last, and for how long a move counts as recent.
-STEADY_S: Final = 60.0
-REMEMBERED_S: Final = 3600.0
 #: Rules 5 and 9: the objectives that may rightly make a lone stream slower.
 _FOR_FULL_LOAD: Final = ("throughput", "balanced", "cost")
 #: Rule 6.
 _MAX_MARGIN: Final = 0.5
-#: Rule 7, also from Greyhound.
-LASTS_S: Final = 600.0
 #: Rules 8 and 10.
-TRIAL_S: Final = 600.0
-SHUNNED_S: Final = 1800.0
+TRIAL_S: Final = OUTAGE_S
+SHUNNED_S: Final = MEMORY_S / 2
 
 
 def is_link_slow(met_s: float, promised_s: float, pass_s: float) -> bool:
@@ -136,7 +132,7 @@ def has_changed(typical: TypicalRequest, former: TypicalRequest, owner: str) -> 
 
 
 def steady_s(recent_moves: int) -> float:
-    """Rule 4: how long a change must last after so many moves within `REMEMBERED_S`."""
+    """Rule 4: how long a change must last after so many moves within `MEMORY_S`."""
     return STEADY_S * 2.0 ** max(recent_moves - 1, 0)
 
 
@@ -154,7 +150,7 @@ def margin(pace: Pace | None) -> float:
 
 def pays(gain: float, pace: Pace | None, pause_s: float, stayed_s: float = 0.0) -> bool:
     """Rules 6 and 7: whether a gain is worth a pause, for a ring that has put up with a change for `stayed_s`."""
-    return gain > margin(pace) + pause_s / max(LASTS_S, stayed_s)
+    return gain > margin(pace) + pause_s / max(OUTAGE_S, stayed_s)
 
 
 def compares_with_one_device(plan: Plan, pace: Pace | None) -> bool:
@@ -176,7 +172,7 @@ def gain_alone(plan: Plan, pace: Pace, alone: Plan, *, counts_request: bool) -> 
 
 def replan_in_s(stayed_s: float) -> float:
     """Rule 7: the time until the next plan of a ring that has put up with a change for `stayed_s`."""
-    return min(max(stayed_s, STEADY_S / 2), LASTS_S)
+    return min(max(stayed_s, STEADY_S / 2), OUTAGE_S)
 
 
 def is_slower(pace: Pace, other: Pace) -> bool:
@@ -204,8 +200,3 @@ def has_lost(plan: Plan, pace: Pace, former: Plan, former_pace: Pace, planned_sl
 def shunned_s(lost_trials: int) -> float:
     """Rule 10: for how long devices get no trial after they have lost so many in a row."""
     return SHUNNED_S * 2.0 ** (lost_trials - 1)
-
-
-def doubted_s(failures: int) -> float:
-    """Rule 10: for how long a GPU is doubted after so many recoveries have had to do without it."""
-    return LASTS_S * 2.0 ** min(failures - 1, 10)

@@ -1,13 +1,13 @@
 """Which rings, standbys and mirrors a job should have now. Pure.
 
-The job's owner calls `wanted` with the present facts, starts what is missing, and ends what is no longer wanted. The
+`decide` calls `wanted` with the present facts, starts what is missing, and ends what is no longer wanted. The
 planner says where a new ring or mirror goes, and whether it pays (`topology.recovery.idle_mirrors`).
 
 Terms:
 
-- A *ring* is one pipeline that serves the model. `mesh.daemon.owner.ranking` says in which order rings change.
+- A *ring* is one pipeline that serves the model. `mesh.daemon.owner.decision.ranking` says in which order rings change.
 - A *listed* ring comes from the job's first plan, from the constraint `replicas`, or from the job's goal
-  (`topology.survival.rules`). A *scaled* ring is added because requests queue. `mesh.daemon.owner.planning.demand` says
+  (`topology.survival.rules`). A *scaled* ring is added because requests queue. `mesh.daemon.owner.decision.demand` says
   when the load asks for more or for fewer rings.
 - A *standby* is a spare worker with a shard's weights. A *mirror* also keeps that shard's KV cache current.
 - A device is *idle* if the job may use its site, does not use the device yet, and the device seldom computes. An idle
@@ -16,7 +16,8 @@ Terms:
 Rules:
 
 1. A job keeps its listed rings whatever the load. A listed ring that finds no devices waits for them, unless the
-   job's goal has found other means.
+   job's goal has found other means. If the constraint `replicas` is lowered, the youngest rings that do not serve end
+   first, and then the youngest that do.
 2. If a listed ring waits while a scaled ring serves, the scaled ring becomes a listed ring, and the waiting ring ends.
 3. While requests queue, a job gains scaled rings on idle devices. It gains the next only once all rings that have
    devices serve, because that may be enough. It stops at `max_replicas` rings, with the listed rings counted. The
@@ -43,7 +44,8 @@ from enum import Enum, auto
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from mesh.daemon.owner.planning.demand import Demand
+from mesh.daemon.owner.decision.demand import Demand
+from mesh.daemon.owner.timing import AGAIN_S, OUTAGE_S, RETRY_S
 from topology import Constraints
 from topology.placement import placement
 from topology.plan import Redundancy
@@ -52,16 +54,13 @@ from topology.survival.rules import rings_wanted
 
 #: The most rings of a model that nobody submitted, unless it has `max_replicas`.
 DEFAULT_MAX_REPLICAS: Final = 8
-#: The pause before a failed standby starts again.
-RETRY_S: Final = 10.0
 #: How long a long text must decode before the planner is asked for mirrors.
-STEADY_S: Final = 3.0
-#: The planner is asked again after this time, or as soon as the texts have grown by this factor.
-AGAIN_S: Final = 30.0
+LONG_TEXT_S: Final = 3.0
+#: The planner is asked again after `AGAIN_S`, or as soon as the texts have grown by this factor.
 GROWN: Final = 1.25
 #: A mirror stays this long after the last long text, for the next turn of a chat. A device on which one was given up
 #: or has failed is not used for as long.
-KEEP_S: Final = 600.0
+KEEP_S: Final = OUTAGE_S
 #: Other programs take at most this share of a vacant device's time, and slow it by less than this factor.
 MAX_LOAD: Final = 0.25
 MAX_SLOWDOWN: Final = 1.5
@@ -207,6 +206,9 @@ def _listed(job: JobFacts) -> _Verdicts:
     count = rings_wanted(job.asked, job.redundancy)
     for _ in range(count - len(job.listed)):
         yield Part(Kind.NEW_LISTED), ""
+    if isinstance(job.asked.replicas, int) and len(job.listed) > count:
+        yield Part(Kind.LISTED, min(reversed(job.listed), key=lambda ring: ring.is_ready).id), "it asks for fewer"
+        return
     stuck = [ring.id for ring in job.listed if ring.is_stuck]
     has_other_means = job.redundancy is not None and len(job.listed) > max(count, job.redundancy.rings)
     if stuck and has_other_means and any(ring.is_ready for ring in job.listed):
@@ -249,7 +251,7 @@ def _spares(job: JobFacts, ring: SpareFacts) -> _Verdicts:
             yield Part(Kind.STANDBY, ring.ring, worker), ""
     for mirror in ring.mirrors:
         yield Part(Kind.MIRROR, ring.ring, mirror.worker), _objection(job, mirror)
-    is_due = ring.long_s >= STEADY_S and (ring.asked_s >= AGAIN_S or ring.positions >= GROWN * ring.asked_positions)
+    is_due = ring.long_s >= LONG_TEXT_S and (ring.asked_s >= AGAIN_S or ring.positions >= GROWN * ring.asked_positions)
     if is_due and ring.bare_stages and allows_mirrors(job.asked) and job.quota_left_bytes > 0:
         yield Part(Kind.NEW_MIRRORS, ring.ring), ""
 

@@ -25,6 +25,10 @@ Rules:
 3. A ring moves for speed only while no other ring loads or moves, so that some ring answers meanwhile.
 4. A silent site may only be cut off, and still serve its own side of the partition. So a ring rents no device to
    restore redundancy until that site has been away for five minutes, and never while the job's owner reaches nobody.
+5. A new job that does not fit fails, so that its user hears of it. A ring has the *patience* to wait for capacity if
+   its job has served, if an outage has interrupted its first transfer, or if another ring covers it. It also outlasts
+   evictions and repeated errors if it is covered, or if its job has served and a submission holds it without a
+   `recovery_timeout`. A ring that follows load ends instead, unless it has served and no listed ring does.
 
 Example: a job has the rings A and B, on two devices each, and each ring loses one device. A comes first (rank 1). It
 finds no free device, and takes the device that B has left (rule 2). B waits until a lost site is back (rank 3).
@@ -34,10 +38,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import IntEnum, auto
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-#: Most partitions are over within this time, which is enough for a router to restart.
-CUT_OFF_S: Final = 300.0
+from mesh.daemon.owner.timing import PARTITION_S
 
 
 class Change(IntEnum):
@@ -47,6 +50,15 @@ class Change(IntEnum):
     FORCED_MOVE = auto()
     RESTORE = auto()
     SPEED = auto()
+
+
+class Patience(IntEnum):
+    """What a ring waits for instead of failing (rule 5). No ring has `ENDLESS` patience."""
+
+    NONE = 0
+    FOR_CAPACITY = auto()
+    FOR_ERRORS = auto()
+    ENDLESS = auto()
 
 
 class RingFacts(NamedTuple):
@@ -61,6 +73,9 @@ class RingFacts(NamedTuple):
     intact_share: float = 0.0
     #: For a ring that serves: the move that it plans or makes.
     move: Change | None = None
+    has_served: bool = False
+    #: Whether an outage has interrupted a load that had fetched weights.
+    is_interrupted: bool = False
 
 
 def ranked(rings: Sequence[RingFacts]) -> dict[str, Change]:
@@ -86,6 +101,16 @@ def is_covered(ring: str, rings: Sequence[RingFacts]) -> bool:
     return any(other.id != ring and (other.is_placed or other.id in first_to_serve) for other in rings)
 
 
+def patience(ring: RingFacts, rings: Sequence[RingFacts], *, has_served: bool, outlasts_errors: bool) -> Patience:
+    """The patience of one of the `rings` of a job that `has_served` or `outlasts_errors`, or does not (rule 5)."""
+    covered = is_covered(ring.id, rings)
+    if not ring.is_scaled and (outlasts_errors or covered):
+        return Patience.FOR_ERRORS
+    if ring.is_scaled and (not ring.has_served or any(other.is_ready and not other.is_scaled for other in rings)):
+        return Patience.NONE
+    return Patience.FOR_CAPACITY if has_served or ring.is_interrupted or covered else Patience.NONE
+
+
 def may_move_for_speed(ring: str, rings: Sequence[RingFacts]) -> bool:
     """Whether a ring may begin a move that it could do without (rule 3)."""
     changes = ranked(rings)
@@ -97,4 +122,4 @@ def may_rent_to_restore(*, silent_s: float | None, is_provisional: bool) -> bool
 
     `silent_s` is the time since a site of the ring fell silent; None if none did.
     """
-    return not is_provisional and (silent_s is None or silent_s >= CUT_OFF_S)
+    return not is_provisional and (silent_s is None or silent_s >= PARTITION_S)

@@ -9,12 +9,12 @@ from typing import Protocol
 from mesh.daemon.jobs.helpers import Helpers
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.planning.opening import ModelOpener
 from mesh.daemon.owner.planning.planning import PlanningAids
 from mesh.daemon.owner.planning.waking import ModelSources
 from mesh.daemon.owner.requests.counters import RequestTotals
 from mesh.daemon.owner.requests.job_traffic import JobTraffic
 from mesh.daemon.owner.ring_state import RingState
-from mesh.daemon.owner.rings.opening import ModelOpener
 from topology import Plan
 
 #: Checks a ring's first plan, and raises a MeshError to refuse it.
@@ -38,7 +38,7 @@ class JobControl(Protocol):
         """Publish a change of the job or of one of its rings."""
 
     def reconcile(self) -> None:
-        """Start and end rings and spares now, without waiting for the reconciler's next pass."""
+        """Have `decide` run as soon as possible, because something has changed that the job's status does not show."""
 
     async def can_reload(self) -> bool:
         """Check that the job's files were not replaced. Workers read them again to resize their caches or to move."""

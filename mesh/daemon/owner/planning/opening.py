@@ -18,10 +18,10 @@ from mesh.daemon.jobs.progress import JobProgress, LoadProgress
 from mesh.daemon.owner.deployment.download import download_for
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.adapters import open_with_adapters, with_roots
-from mesh.daemon.owner.planning.capacity import AGAIN_S
 from mesh.daemon.owner.planning.drafting import with_draft
 from mesh.daemon.owner.planning.waking import ModelSources, Waking
 from mesh.daemon.owner.ring_state import RingState
+from mesh.daemon.owner.timing import AGAIN_S
 from mesh.errors import MeshError, ModelError, PlanError, is_without_source
 from mesh.protocol.job_states import JobState
 from topology import Plan

@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from typing import Final
 
+from mesh.daemon.owner.timing import STEADY_S
+
 #: The time constants of the two moving sums. A queue must be answered soon, but a ring that was removed too early has
 #: to load again.
 QUEUE_WINDOW_S, LOAD_WINDOW_S = 5.0, 30.0
@@ -13,7 +15,7 @@ QUEUED_S: Final = 1.5
 #: A ring is removed once the others would each serve fewer requests at a time than this, on average.
 SPARE_LOAD: Final = 0.5
 #: A ring is removed no sooner than this after the last queue, or after the last removal.
-COOLDOWN_S: Final = 60.0
+COOLDOWN_S: Final = STEADY_S
 
 
 class Demand:

@@ -6,7 +6,8 @@ from collections.abc import Collection, Iterator
 from itertools import permutations, starmap
 from typing import Final, NamedTuple
 
-from mesh.daemon.owner.planning.move_rules import FACTOR, REMEMBERED_S, STEADY_S, steady_s
+from mesh.daemon.owner.decision.move_rules import FACTOR, steady_s
+from mesh.daemon.owner.timing import MEMORY_S, STEADY_S
 from topology import Plan
 from topology.cost.stage import WIRED_RTT_S
 from topology.plan import device_of
@@ -67,7 +68,7 @@ class Changes:
 
     def wait_s(self, now: float) -> float:
         """How long a change has to last."""
-        return steady_s(sum(now - at < REMEMBERED_S for at in self._moves_s))
+        return steady_s(sum(now - at < MEMORY_S for at in self._moves_s))
 
     def may_pass(self, now: float) -> bool:
         """Whether a speed of the ring has only just changed. A plan for any other reason would act on that too."""
@@ -79,7 +80,7 @@ class Changes:
 
     def note_move(self, now: float) -> None:
         """Record a migration, after which changes may have to last longer."""
-        self._moves_s = [*(at for at in self._moves_s if now - at < REMEMBERED_S), now]
+        self._moves_s = [*(at for at in self._moves_s if now - at < MEMORY_S), now]
 
 
 def _path(source: str, target: str) -> str:

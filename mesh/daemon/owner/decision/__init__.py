@@ -1,0 +1,1 @@
+"""What a job does next. Everything here is pure. Begin with `decide`."""
