@@ -192,3 +192,10 @@ def test_a_burst_that_queues_for_the_kv_caches_is_shared_among_the_rings():
     seen = simulate(build_scenario({"duration": "8 s", "sites": sites, "jobs": job, "load": load}))
     burst = sorted(request.tokens_s[0] for request in seen.requests[:12])
     assert burst[-1] < 4  # an answer takes 0.9 s, and each ring has four
+
+
+@pytest.mark.parametrize("spare", [{"replicas": 2}, {"standbys": 1, "mirror": True}], ids=str)
+def test_a_frozen_worker_is_given_up_sooner_if_its_requests_can_go_on_elsewhere(spare):
+    devices, load = {"a": ["H100"], "b": ["RTX 4090"]}, {"requests": "60/min"}
+    seen = played(devices, {"freeze": "a/gpu0", "for": "20 s"}, duration="12 s", load=load, **spare)
+    assert 4 < longest_pause_s(seen) < 8  # its own site would end it after 15 s

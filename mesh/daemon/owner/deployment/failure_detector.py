@@ -24,6 +24,9 @@ HALF_LIFE_S: Final = 60.0
 FIRST_DELAY_S: Final = 0.05
 #: A peer that answers, but whose reports do not arrive for this long, has lost our connection.
 REPORT_TIMEOUT_S: Final = 20.0
+#: A worker that is silent for so long, while its site reports, is given up if its requests can go on elsewhere at once.
+#: Its site speaks for a worker that computes, or that waits for a CPU or the disk (`mesh.processes.liveness`).
+REPLACEABLE_S: Final = 10 * REPORT_S
 #: If no worker takes a step for this long while requests are live, the ring is deployed again.
 STALL_S: Final = 60.0
 #: How often to check, and how late a check must be to conclude that this process was suspended.

@@ -31,7 +31,13 @@ import trio
 from mesh.daemon.jobs.peers import ClusterView, LoadedShard
 from mesh.daemon.owner.crashes import Crash
 from mesh.daemon.owner.deployment.deadlines import STEP_S, AnswerTimeout, TokenDeadline
-from mesh.daemon.owner.deployment.failure_detector import CHECK_S, REPORT_TIMEOUT_S, STALL_S, FailureDetector
+from mesh.daemon.owner.deployment.failure_detector import (
+    CHECK_S,
+    REPLACEABLE_S,
+    REPORT_TIMEOUT_S,
+    STALL_S,
+    FailureDetector,
+)
 from mesh.daemon.owner.deployment.holdings import Holdings
 from mesh.daemon.owner.deployment.outcomes import DeployFailure, Loss, PlannedEnd, RingLoss, ShardFailed
 from mesh.daemon.owner.recovery import Detection
@@ -531,11 +537,24 @@ class LiveEpoch:
             if self.ready_at <= now:
                 self._check_workers(now)
 
+    def _can_go_on_without(self, worker: str) -> bool:
+        """Whether a standby is ready for a worker, or another ring serves. A wrong suspicion then stops no answer."""
+        ring = self.ring
+        has_sibling = any(other.is_ready for other in ring.job.rings if other is not ring)
+        return has_sibling or ring.standbys.can_replace(ring.plan, worker)
+
     def _check_workers(self, now: float) -> None:
         """Suspect a worker that has stopped reporting, and the whole ring if a started request makes no progress."""
         for worker in self._worker_detector.overdue(now):
             reason = f"the worker {worker} was silent for {REPORT_TIMEOUT_S:.0f} s"
             self.suspect(worker.split("/")[0], reason, worker, how=Symptom.LATE_REPORT)
         has_started = any(request.is_started for request in self.serving.live)
+        for shard in self.plan.workers if has_started else ():
+            silent_s = self._site_detector.last_report_s(shard.site, now) - self._worker_detector.last_report_s(
+                shard.key, now
+            )
+            if silent_s > REPLACEABLE_S and self._can_go_on_without(shard.key):
+                reason = f"the worker {shard.key} was silent for {REPLACEABLE_S:.0f} s"
+                self.suspect(shard.site, reason, shard.key, how=Symptom.LATE_REPORT)
         if has_started and self._worker_detector.is_stalled(self.serving.progress_at, now):
             self.suspect("", f"no token and no step for any request in {STALL_S:.0f} s", how=Symptom.LATE_TOKEN)
