@@ -50,8 +50,10 @@ def ring(phase, site="a", name="j", **more):
     return RingView(facts, phase, at(site), devices=own, workers=own, searched_s=NOW - 1)._replace(**more)
 
 
-def steps(*rings, candidates=(), drained=(), workers=None, suspicions=None, **job):
-    inventory = Inventory(mesh_of(SITES, drained), workers or {}, frozenset(drained))
+def steps(*rings, candidates=(), drained=(), excluded=(), workers=None, suspicions=None, **job):
+    inventory = Inventory(
+        mesh_of(SITES, drained), workers or {}, frozenset(drained), excluded=dict.fromkeys(excluded, "excluded")
+    )
     view = JobView(Constraints(), rings, **job)
     return decide(view, inventory, suspicions or Suspicions(), {"j": candidates}, NOW)
 
@@ -90,6 +92,19 @@ def test_a_serving_ring_stops_only_for_workers_that_are_reported_ready(state, st
     serving = ring(Phase.SERVING, target=Target(move, Progress.READY, frozenset(["b/cpu0"])))
     found = steps(serving, candidates=[move], drained="a", workers={"b": [worker("j", state)]})
     assert type(found[0]) is step
+
+
+@pytest.mark.parametrize("kind", [Kind.RETURN, Kind.REPLACEMENT, Kind.STOPGAP])
+def test_a_search_that_outlasts_a_load_does_not_stop_the_ring(kind):
+    assert [type(each) for each in steps(ring(Phase.SERVING), candidates=[candidate("b", kind)])] == [Drop]
+
+
+def test_an_excluded_site_loses_the_workers_of_ended_rings_and_of_a_target_but_stops_no_ring():
+    move, new = candidate("b", Kind.SPEED), frozenset(["b/cpu0"])
+    serving = ring(Phase.SERVING, target=Target(move, Progress.LOADED, new), workers=new | {"a/cpu0"})
+    workers = {"b": [worker("j")], "c": [worker("j-r1", WorkerState.IDLE)]}
+    drop, release = steps(serving, candidates=[move], workers=workers, excluded="bcd")
+    assert isinstance(drop, Drop) and release == Release("j", frozenset("bc"), ends=True, all_rings=True)
 
 
 def test_a_drain_takes_the_place_of_a_move_that_only_fetches():

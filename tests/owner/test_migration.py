@@ -109,7 +109,13 @@ async def test_no_step_is_taken_to_make_room_if_it_would_cost_caches(ready, monk
     after = plan((0, 3, shard("b")), (3, 6, shard("c")))
     with nullcontext() if len(ready) == 2 else pytest.raises(Direct):
         step = await prepare_migration(
-            SimpleNamespace(plan=now, addresses={}), after, None, None, in_steps=True, must=True, on_loaded=None
+            SimpleNamespace(plan=now, addresses={}),
+            after,
+            SimpleNamespace(),
+            None,
+            in_steps=True,
+            must=True,
+            on_loaded=None,
         )
         assert [span[:2] for span in spans(step.plan)] == [(0, 2), (2, 3), (3, 6)]
 

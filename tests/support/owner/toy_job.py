@@ -200,10 +200,10 @@ class ToyJob:
                 ring.target = None if ring.target and ring.target.candidate is candidate else ring.target
             case Lose():
                 self._end_epoch(ring, lost=True)
-            case Release(name, sites, keep, ends):
-                for site in sites:
-                    if f"{site}/cpu0" not in keep and (name, site) in self.workers:
-                        self.workers[name, site] = WorkerState.ENDING if ends else WorkerState.IDLE
+            case Release(name, sites, keep, ends, all_rings):
+                for own, site in self.workers:
+                    if site in sites and f"{site}/cpu0" not in keep and (own == name or all_rings):
+                        self.workers[own, site] = WorkerState.ENDING if ends else WorkerState.IDLE
             case Start():
                 self.rings.append(ToyRing(f"r{self.started}"))
                 self.started += 1

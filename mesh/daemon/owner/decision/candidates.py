@@ -23,26 +23,24 @@ class Kind(IntEnum):
     #: The planner's plan for a ring that does not serve, and one with less context for while that lacks its weights.
     REPLACEMENT = auto()
     STOPGAP = auto()
-    #: Other KV caches, on weights that are in place.
+    #: Other KV caches or a longer context, on weights that are in place.
     RESIZE = auto()
     #: The same workers, with other standbys or over other paths.
     RENEWAL = auto()
-    #: A longer context whose weights have to travel. Only they are fetched, and the ring is then planned again.
-    GROWTH = auto()
     #: The three moves: off a drained site, to what the specification asks for, and to be faster or cheaper.
     DRAIN = auto()
     SPECIFIED = auto()
     SPEED = auto()
 
     @property
-    def is_move(self) -> bool:
-        """Whether new workers load beside the ring."""
-        return self >= Kind.DRAIN
+    def is_remedy(self) -> bool:
+        """Whether it is only for a ring that does not serve."""
+        return Kind.GIVEN <= self <= Kind.STOPGAP
 
     @property
-    def fetches(self) -> bool:
-        """Whether weights go to disk while the ring serves."""
-        return self >= Kind.GROWTH
+    def is_move(self) -> bool:
+        """Whether weights travel and new workers load while the ring serves."""
+        return self >= Kind.DRAIN
 
     @property
     def change(self) -> Change:

@@ -89,6 +89,8 @@ def decide(
         for step in decision.for_ring(ring, candidates.get(ring.id, ())):
             decision.note(step)
             steps.append(step)
+    if excluded := frozenset(inventory.excluded).intersection(site for site, own in inventory.workers.items() if own):
+        steps.append(Release(job.rings[0].id, excluded, ends=True, all_rings=True))  # their caches have the job's texts
     if job.load is not None:  # rule 10
         parts, dismissed = wanted(job.load)
         steps += [*(End(part, why) for part, why in dismissed.items()), *map(Start, parts)]
@@ -146,6 +148,8 @@ class _Decision:
         is_serving = ring.phase is Phase.SERVING
         own_devices = ring.plan.devices if ring.plan and ring.facts.is_placed else frozenset[str]()
         new_sites = set(plan.sites).difference(ring.plan.sites if ring.plan and is_serving else ())
+        if is_serving and kind.is_remedy:
+            return "the ring serves by now"
         if self.inventory.excluded.keys() & {*plan.sites, *(each.site for each in plan.standbys)}:
             return "one of its sites is excluded"
         if kind is not Kind.RETURN and new_sites & self._suspects(ring, Charge.LOST):  # a return was seen to answer
@@ -158,18 +162,18 @@ class _Decision:
         if progress is not None and progress >= Progress.LOADING:
             return ""  # from now on its workers tell
         is_old = self.now - candidate.planned_s > FRESH_S and progress is not Progress.FETCHING
-        if (kind.fetches or is_old) and not placement(mesh, self.job.asked).weights.issuperset(plan.sites):
+        if (kind.is_move or is_old) and not placement(mesh, self.job.asked).weights.issuperset(plan.sites):
             return "one of its sites takes no work"
         if is_old and not (are_connected(mesh, plan.hops) and self._has_memory(ring, plan)):
             return "it no longer fits"
-        return self._objection_to_move(ring, candidate) if kind.fetches else ""
+        return self._objection_to_move(ring, candidate) if kind.is_move else ""
 
     def _objection_to_move(self, ring: RingView, candidate: Candidate) -> str:
         """Why a ring that serves does not fetch or load a candidate that could serve (rule 6)."""
         kind = candidate.kind
         if self.now - candidate.planned_s > OUTAGE_S:
             return "it is due to be planned again"
-        if kind.is_move and _is_drained(ring, self.inventory) != (kind is Kind.DRAIN):
+        if _is_drained(ring, self.inventory) != (kind is Kind.DRAIN):
             return "a drain has begun or ended"
         if kind > Kind.DRAIN and (candidate.plan.displaces or candidate.gives_up):
             return "it would evict a job, or give up a constraint"
@@ -272,8 +276,6 @@ class _Decision:
     def _releases(self, ring: RingView) -> _Steps:
         inventory = self.inventory
         workers = list(inventory.of(ring.id))
-        if excluded := frozenset(site_of(worker) for worker, _ in workers).intersection(inventory.excluded):
-            yield Release(ring.id, excluded, ends=True, all_rings=True)  # their KV caches have the job's texts
         if ring.phase is Phase.BETWEEN and not ring.is_asleep:
             return
         setback = ring.setback if ring.phase is Phase.DOWN else None
@@ -285,7 +287,8 @@ class _Decision:
         unused = (
             worker for worker, state in workers if (takes_idle if state is WorkerState.IDLE else worker not in keep)
         )
-        if sites := frozenset(map(site_of, unused)) - inventory.foreign - excluded - self._suspects(ring, Charge.LOST):
+        spared = inventory.foreign.union(inventory.excluded, self._suspects(ring, Charge.LOST))
+        if sites := frozenset(map(site_of, unused)) - spared:
             yield Release(ring.id, sites, keep, ends=ends)
 
 
@@ -302,7 +305,9 @@ def _is_sooner(candidate: Candidate, left_s: float) -> bool:
 
 
 def _sites(ring: RingView) -> set[str]:
-    return set(map(site_of, ring.workers)).union(ring.plan.sites if ring.plan else ())
+    """The sites of a ring and of its spares."""
+    own = ring.workers - (ring.target.workers if ring.target else frozenset())
+    return set(map(site_of, own)).union(ring.plan.sites if ring.plan else ())
 
 
 def _is_drained(ring: RingView, inventory: Inventory) -> bool:

@@ -87,7 +87,7 @@ class RingView(NamedTuple):
     released_s: float = -math.inf
 
     searching: Searching | None = None
-    #: When its last search ended, and whether the mesh has changed since that began.
+    #: When it last searched, and whether the mesh has changed since.
     searched_s: float = -math.inf
     has_news: bool = False
 
@@ -129,7 +129,7 @@ class JobView(NamedTuple):
 
 
 class Inventory(NamedTuple):
-    """What sites report. The `workers` are by site, and may be newer than those of the `mesh`."""
+    """What sites report. The job's `workers` are by site, and may be newer than those of the `mesh`."""
 
     mesh: Snapshot
     workers: Mapping[str, Sequence[Worker]]

@@ -1,4 +1,4 @@
-"""The table of what a job distrusts for now. Each suspicion expires, and lasts twice as long each time it repeats."""
+"""The table of what a job distrusts for now. A suspicion lasts twice as long each time that it is added."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Charge(Enum):
     LOST_MIRROR = auto()
     #: The ring's changes of one kind have failed. The subject is the name of that `Kind`.
     FAILED_CHANGE = auto()
-    #: The ring has failed, and pauses before its next attempt.
+    #: The ring has failed, and pauses before its next attempt. The caller of `hold` says how long.
     FAILED_RING = auto()
 
 
@@ -39,7 +39,6 @@ _DURATIONS_S: Final[Mapping[Charge, tuple[float, float]]] = {
     Charge.LOST_NEW_WORKER: (OUTAGE_S, MEMORY_S),
     Charge.LOST_MIRROR: (OUTAGE_S, OUTAGE_S),
     Charge.FAILED_CHANGE: (TICK_S, OUTAGE_S),
-    Charge.FAILED_RING: (TICK_S, AGAIN_S),
 }
 _MAX_DOUBLINGS: Final = 10
 
@@ -69,9 +68,10 @@ class Suspicions:
         return row
 
     def hold(self, ring: str, charge: Charge, subject: str, now: float, seconds: float) -> None:
-        """Let a charge hold for so many `seconds`, without counting it."""
+        """Let a charge hold for at least so many `seconds`, without counting it."""
         former = self._rows.get((ring, charge, subject))
-        self._rows[ring, charge, subject] = Suspicion(former.times if former else 0, now, now + seconds)
+        times, until_s = (former.times, former.until_s) if former else (0, now)
+        self._rows[ring, charge, subject] = Suspicion(times, now, max(until_s, now + seconds))
 
     def of(self, ring: str, charge: Charge, now: float) -> dict[str, Suspicion]:
         """The suspicions that hold now, by subject."""

@@ -76,13 +76,15 @@ async def prepare_migration(
     layers at the switch. Only a ring that `must` move counts on the memory of jobs that it would evict.
     """
     plan = present.plan
+    new.has_migrated = True  # until that is known
     freeing = memory_freeing_step(plan, following) if in_steps else None
     if (
         freeing is not None and len(await migrate_layers(present, freeing, "room")) == 2
     ):  # the stage that gives layers, and the one that takes them
         return Migration(freeing)
     loaded: dict[str, Mapping[str, bytes]] = {}
-    migrated = new.migrated = await migrate_layers(present, following)
+    migrated = await migrate_layers(present, following)
+    new.has_migrated = bool(migrated)
     beside_it = beside(following, plan, migrated)
     coming = present.of(beside_it)
     present.ring.retarget(beside_it)

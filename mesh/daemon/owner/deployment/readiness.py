@@ -18,8 +18,8 @@ class NewWorkers:
     keys: set[str] = field(default_factory=set)
     #: Those that load only after the switch, which frees their memory.
     late: set[str] = field(default_factory=set)
-    #: The ring's own workers that have loaded their next layers instead.
-    migrated: frozenset[str] = frozenset()
+    #: Whether the ring's own workers may have loaded their next layers instead.
+    has_migrated: bool = False
 
     def note_failure(self, key: str, error: MeshError, *, evicts: bool) -> None:
         """Record why a worker has not loaded, for a plan that `evicts` other jobs at the switch or does not."""

@@ -77,8 +77,7 @@ class RingWorkers:
                 sites.add(site)
         sites = sites if at is None else sites.intersection(at)
         step = Release(self._ring.id, frozenset(sites), keep, ends, all_rings)
-        with trio.CancelScope(shield=True):  # the release has a deadline
-            await self._release(step).wait()
+        await self._release(step).wait()
 
     async def make_way(self, former: Plan | None, plan: Plan, spec: EpochSpec) -> None:
         """Release what the plan of a new epoch does not use, and end the workers that its `spec` suspects.

@@ -25,16 +25,20 @@ from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.decision.candidates import Candidate, Kind
 from mesh.daemon.owner.deployment.eviction import evict_for
 from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
+from mesh.daemon.owner.deployment.prefetch import prefetch_beside
 from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.planning.drafting import assigned
 from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.daemon.owner.planning.waking import Waking
-from mesh.daemon.owner.proposals.table import CandidateTable, Fate
+from mesh.daemon.owner.proposals.table import CandidateTable
 from mesh.daemon.owner.ring_state import RingState
 from mesh.daemon.owner.timing import AGAIN_S, GLANCE_S, TICK_S
 from mesh.daemon.serving.messages import Grow
 from mesh.errors import MeshError
 from topology import Plan, TopologyError
 from topology.cache_size import CacheSize, explained, without_spare
+from topology.placement import placement
+from topology.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)
 
@@ -179,15 +183,13 @@ class ContextGrowth:
             claimant = claimant._replace(purpose=context_purpose(user.quota, more_bytes))
             if spared := set(plan.displaces).difference(each.id for each in runner.planning.victims(claimant)):
                 evictable = [each for each in evictable if each.id not in spared]
-            elif runner.serving_epoch() != serving:
-                await self._wait_settled()
             elif (layers := _layers(plan)) not in {*fetched, _layers(live.plan)}:
-                if (fate := await self._fetch(runner, plan)) is Fate.FAILED:
+                try:
+                    if await self._fetch(runner, plan, serving):
+                        fetched.add(layers)
+                except MeshError as error:
+                    logger.warning("job %s lacks the weights for context %d: %s", job.id, context, error)
                     return False
-                if fate is Fate.FETCHED:
-                    fetched.add(layers)
-                else:
-                    await trio.sleep(TICK_S)
                 await self._wait_settled()
             elif answering := await evict_for(self._view, claimant, plan.displaces):
                 evictable = [each for each in evictable if each.id not in answering]
@@ -197,7 +199,7 @@ class ContextGrowth:
                     plan = explained(without_spare(plan), job.wanted)
                 logger.info("job %s grows to context %d at %s", ring.id, plan.context, ", ".join(plan.sites))
                 resize = Candidate(replace(plan, displaces=()), Kind.RESIZE, trio.current_time())
-                if await runner.candidates.offer(resize) is Fate.DROPPED:
+                if not await runner.candidates.offer(resize):
                     await trio.sleep(TICK_S)
                     continue
                 while ring.epoch == live.epoch and not (ring.ended or ring.waiting):
@@ -205,17 +207,30 @@ class ContextGrowth:
                 return True
         return False
 
-    async def _fetch(self, runner: Ring, plan: Plan) -> Fate:
-        """Have a plan's weights brought to disk while the ring serves."""
+    async def _fetch(self, runner: Ring, plan: Plan, serving: tuple[LiveEpoch, ModelInfo]) -> bool:
+        """Bring a plan's weights to disk. Returns False if the ring or the sites change meanwhile. Raises MeshError.
 
-        async def note_delay() -> Fate:
-            await trio.sleep(TICK_S)
-            self._is_fetching = True
-            await trio.sleep_forever()
+        Like a spare copy, the transfer holds up no move.
+        """
+        ring, view = runner.ring, self._view
 
-        growth = Candidate(plan, Kind.GROWTH, trio.current_time(), why=f"it needs context {plan.context}")
+        def is_usable(snapshot: Snapshot) -> bool:
+            return placement(snapshot, ring.wanted).weights.issuperset(plan.sites)
+
+        async def fetch() -> bool:
+            await prefetch_beside(view, ring, plan, assigned(serving[1], plan, ring))
+            return True
+
+        async def watch() -> bool:
+            while True:
+                await trio.sleep(TICK_S)
+                self._is_fetching = True
+                # The cached snapshot may be from before a site woke.
+                if runner.serving_epoch() != serving or not (is_usable(view.recent()) or is_usable(view.snapshot())):
+                    return False
+
         try:
-            return await first_of(partial(runner.candidates.offer, growth), note_delay)
+            return await first_of(fetch, watch)
         finally:
             self._is_fetching = False
 

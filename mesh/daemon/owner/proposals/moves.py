@@ -95,6 +95,7 @@ class _Proposal:
     cause: Cause
     was_slow: bool = False
     is_fetching: bool = False
+    is_loading: bool = False
 
 
 class Moves:
@@ -332,7 +333,7 @@ class Moves:
         plan, following, proposal, now = self._ring.plan, candidate.plan, self._own(candidate), trio.current_time()
         if proposal is None or plan is None:
             return
-        cause, proposal.is_fetching = proposal.cause, False
+        cause, proposal.is_fetching, proposal.is_loading = proposal.cause, False, True
         self._pending, self._unfinished = None, cause
         if cause.how == REBALANCING:
             self._changes.note_move(now)
@@ -349,7 +350,7 @@ class Moves:
             self._unfinished = None
 
     def note_drop(self, step: Drop) -> None:
-        """Record that a candidate was given up. If its new workers were lost, the next attempt comes after a pause."""
+        """Record that a candidate was given up. The next attempt waits, and longer if new workers were lost."""
         ring, now, proposal = self._ring, trio.current_time(), self._own(step.candidate)
         if proposal is None:
             return
@@ -359,13 +360,11 @@ class Moves:
             self._suspicions.add(ring.id, Charge.FAILED_CHANGE, cause.kind.name, now)
             for device in set(map(device_of, step.missing)):
                 self._suspicions.add(ring.id, Charge.LOST_NEW_WORKER, device, now)
-        elif (
-            not proposal.is_fetching and cause != self._unfinished
-        ):  # the search has not helped, and is not repeated at once
-            self._suspicions.hold(ring.id, Charge.FAILED_CHANGE, cause.kind.name, now, TICK_S)
-            self._stay(step.candidate.plan)
-        if cause == self._unfinished and cause.how != DRAIN:
+        self._suspicions.hold(ring.id, Charge.FAILED_CHANGE, cause.kind.name, now, TICK_S)
+        if proposal.is_loading and cause.how != DRAIN:
             self._pending = cause, now
+        elif not (proposal.is_loading or proposal.is_fetching):
+            self._stay(step.candidate.plan)
 
     def _failing(self, plan: Plan) -> frozenset[str]:
         """The devices outside a ring that have lately lost a move's new worker more than once."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from enum import Enum, auto
 
 import trio
 
@@ -12,19 +11,10 @@ from mesh.daemon.owner.decision.candidates import Candidate
 from mesh.daemon.owner.deployment.deploy import EpochSpec
 
 
-class Fate(Enum):
-    """Why a candidate has left the table. It is `OVER` if its ring has begun or ended an epoch."""
-
-    DROPPED = auto()
-    FETCHED = auto()
-    FAILED = auto()
-    OVER = auto()
-
-
 @dataclass
 class _Entry:
     spec: EpochSpec | None
-    fate: Fate = Fate.OVER
+    is_dropped: bool = False
     has_left: trio.Event = field(default_factory=trio.Event)
 
 
@@ -50,24 +40,27 @@ class CandidateTable:
         self._entries[candidate] = _Entry(spec)
         self._reconcile()
 
-    async def offer(self, candidate: Candidate, spec: EpochSpec | None = None) -> Fate:
-        """Propose a candidate, and wait until it has left the table. A cancellation withdraws it."""
+    async def offer(self, candidate: Candidate, spec: EpochSpec | None = None) -> bool:
+        """Propose a candidate, and wait until it has left the table. A cancellation withdraws it.
+
+        Returns False if it was dropped, and True if the ring has begun or ended an epoch.
+        """
         self.add(candidate, spec)
         entry = self._entries[candidate]
         try:
             await entry.has_left.wait()
         finally:
             self.remove(candidate)
-        return entry.fate
+        return not entry.is_dropped
 
-    def remove(self, candidate: Candidate, fate: Fate = Fate.DROPPED) -> None:
+    def remove(self, candidate: Candidate, *, is_dropped: bool = True) -> None:
         """Take a candidate out, unless it has left."""
         if (entry := self._entries.pop(candidate, None)) is not None:
-            entry.fate = fate
+            entry.is_dropped = is_dropped
             entry.has_left.set()
             self._reconcile()
 
     def clear(self) -> None:
         """Take all candidates out, because they were for a ring that has changed since."""
         for candidate in self:
-            self.remove(candidate, Fate.OVER)
+            self.remove(candidate, is_dropped=False)

@@ -23,7 +23,6 @@ from mesh.daemon.owner.planning.drafting import assigned
 from mesh.daemon.owner.proposals.moves import Moves
 from mesh.daemon.owner.proposals.renewals import renewal
 from mesh.daemon.owner.proposals.ring_context import RingContext
-from mesh.daemon.owner.proposals.table import Fate
 from mesh.daemon.owner.rings.spares import Spares
 from mesh.daemon.owner.timing import FRESH_S, GLANCE_S, RETRY_S, TICK_S
 from mesh.errors import MeshError
@@ -85,7 +84,7 @@ class Preparation:
     def begin(self, candidate: Candidate) -> None:
         """Make a candidate the target."""
         self._work = work = _Work(candidate, NewWorkers(self._live.plan))
-        self._ring.begin_move(candidate.kind.change, candidate.plan if candidate.kind.fetches else None)
+        self._ring.begin_move(candidate.kind.change, candidate.plan if candidate.kind.is_move else None)
         self._nursery.start_soon(self._run, work)
 
     def load(self) -> None:
@@ -110,15 +109,14 @@ class Preparation:
             if work.may_load.is_set():
                 await self._workers.keep_only(self.workers, frozenset(work.new.keys))
                 self._spares.take_back()
-        if work.new.migrated:  # only a new epoch makes a worker drop the layers that it has gained
+        if work.new.has_migrated:  # only a new epoch makes a worker drop the layers that it has gained
             self._context.candidates.add(renewal(self._live.plan))
 
     async def _prepare(self, work: _Work, nursery: trio.Nursery) -> None:
         candidate = work.candidate
-        if candidate.kind.fetches:
-            fate = await self._fetch(candidate)
-            if fate is Fate.FAILED or not candidate.kind.is_move:
-                self._context.candidates.remove(candidate, fate)
+        if candidate.kind.is_move:
+            if not await self._fetch(candidate):
+                self._context.candidates.remove(candidate)
                 return
             self._reach(work, Progress.FETCHED)
             await work.may_load.wait()
@@ -131,13 +129,13 @@ class Preparation:
         work.progress = progress
         self._context.shared.control.reconcile()
 
-    async def _fetch(self, candidate: Candidate) -> Fate:
-        """Bring a candidate's weights to disk. The next plan finds the blocks that arrive, also in a later epoch."""
+    async def _fetch(self, candidate: Candidate) -> bool:
+        """Bring a candidate's weights to disk, and return whether all have arrived."""
         context, ring, plan, kind = self._context, self._ring, candidate.plan, candidate.kind
         failed = ring.id, Charge.FAILED_CHANGE, kind.name
         if kind > Kind.DRAIN and not await context.shared.control.can_reload():
             ring.job.suspicions.hold(*failed, trio.current_time(), RETRY_S)
-            return Fate.FAILED
+            return False
         self._moves.note_fetch(candidate)
         try:
             draft = assigned(context.planning.for_plan(context.model(), plan), plan, ring)
@@ -146,11 +144,11 @@ class Preparation:
             logger.warning("job %s stays for now although %s: %s", ring.id, candidate.why, error)
             if kind is Kind.DRAIN:  # somebody waits for it
                 ring.job.suspicions.hold(*failed, trio.current_time(), FRESH_S)
-            elif kind.is_move:
+            else:
                 ring.job.suspicions.add(*failed, trio.current_time())
                 ring.speed.remedy = "the weights for a move have not arrived"
-            return Fate.FAILED
-        return Fate.FETCHED
+            return False
+        return True
 
     async def _load(self, work: _Work, nursery: trio.Nursery) -> None:
         """Load a move's workers, which tasks in `nursery` keep alive, and wait for the best moment to switch."""

@@ -40,6 +40,7 @@ from mesh.daemon.owner.timing import CALL_S, GLANCE_S, TICK_S
 from topology.placement import is_confined, to_leave
 from topology.snapshot import Snapshot
 from topology.survival.losses import site_of
+from topology.workers import Worker, WorkerState
 
 #: The longest time from a reason to end a mirror to the end of its worker.
 MIRRORS_END_S: Final = TICK_S + CALL_S
@@ -130,9 +131,15 @@ class Reconciler:
     def _inventory(self, snapshot: Snapshot, rings: Sequence[RingView]) -> Inventory:
         """What the sites report that have workers of the job, or should have."""
         job, view = self._job, self._context.view
-        hosts = {site.name for site in snapshot.sites if any(job_of_ring(each.ring) == job.id for each in site.workers)}
+
+        def is_own(worker: Worker) -> bool:
+            return job_of_ring(worker.ring) == job.id and worker.state is not WorkerState.ENDING
+
+        hosts = {site.name for site in snapshot.sites if any(map(is_own, site.workers))}
         hosts.update(site_of(worker) for ring in rings for worker in ring.workers)
-        workers = {site: own for site in sorted(hosts) if (own := view.workers(site))}
+        workers = {
+            site: own for site in sorted(hosts) if (own := [each for each in view.workers(site) if is_own(each)])
+        }
         terms = {site: view.terms(site).get(job.id) for site in workers}
         excluded: dict[str, str] = {}
         if is_confined(job.wanted):

@@ -65,6 +65,7 @@ from mesh.daemon.owner.ring_state import RingState
 from mesh.daemon.owner.rings.diagnosis import Diagnosis
 from mesh.daemon.owner.rings.serving_epoch import ServingEpoch
 from mesh.daemon.owner.rings.spares import MirrorHistory, Spares
+from mesh.daemon.owner.timing import GLANCE_S
 from mesh.daemon.owner.workload import user_error
 from mesh.errors import UNLOADED, JobFailed, MeshError, PlanError, QuotaExceeded
 from mesh.protocol.job_states import RELOAD, JobState
@@ -172,7 +173,7 @@ class RingRunner:
     @property
     def spares(self) -> Spares | None:
         """The standbys and mirrors of the epoch that serves now, if one does."""
-        return self._serving_epoch.spares if self._serving_epoch else None
+        return self._serving_epoch.spares if self._serving_epoch and self._nursery else None
 
     @property
     def model(self) -> ModelInfo:
@@ -294,6 +295,8 @@ class RingRunner:
                 if self._serving_epoch:
                     self._serving_epoch.preparation.drop(candidate)
                 elif self._live is None:
+                    if candidate.kind is Kind.REPLACEMENT:  # the next search might find the same plan
+                        self._losses.pause(trio.current_time(), GLANCE_S)
                     self._unplace()
             case Lose(_, site, why) if self._live:
                 self._live.declare_lost(site, why)
@@ -306,7 +309,7 @@ class RingRunner:
                 self._is_decided.set()
 
     def _switch(self, candidate: Candidate | None) -> None:
-        """End the ring's epoch, or its time without one, for a candidate. No other call ends an epoch on purpose."""
+        """End the ring's epoch, or its time without one, for a candidate. Any other end of an epoch is a loss."""
         spec = None
         if candidate is not None:
             spec = self.candidates.spec(candidate)
@@ -423,7 +426,7 @@ class RingRunner:
         ring.notify()
 
     async def evict(self, reason: str) -> None:
-        """End the ring's workers for another job, after which it waits for capacity. The caller sets the timeout."""
+        """Release the ring's workers for another job, and let it wait for capacity. The caller sets the timeout."""
         await self._eviction.request(reason)
 
     def unload(self) -> None:
@@ -475,7 +478,9 @@ class RingRunner:
         job, plan = self._context.job, self.ring.plan
         if plan is not None:
             all_rings = ends and (job.ended or job.is_unloaded)
-            await self._workers.keep_only(frozenset(), self._workers.of(plan), ends=ends, all_rings=all_rings, at=at)
+            with trio.CancelScope(shield=True):  # the release has a deadline
+                former = self._workers.of(plan)
+                await self._workers.keep_only(frozenset(), former, ends=ends, all_rings=all_rings, at=at)
 
     # ---------------------------------------------------------------- the loop
 
