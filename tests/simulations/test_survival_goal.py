@@ -3,9 +3,11 @@
 import json
 
 import pytest
+import trio
 
 from mesh.common.codec import decode
 from mesh.daemon.owner.restart.stored import StoredJob
+from mesh.daemon.owner.rings.survival import SurvivalWatch
 from mesh.daemon.owner.succession.record import RecordedJob, pack_job
 from mesh.errors import PlanError
 from mesh.protocol.survival import GoalState
@@ -140,3 +142,14 @@ def test_two_jobs_do_not_both_promise_to_fall_back_on_one_device():
 def test_the_status_says_when_recent_texts_would_take_longer_than_the_goal():
     line = GoalState("region", 20.0, "", pause_s=4.0, recent_pause_s=47.0).line
     assert line.endswith("in about 4 s; its recent texts would take 45 s, beyond max_pause_s")
+
+
+def test_a_job_that_answers_again_is_not_said_to_be_down_while_the_planner_is_busy(monkeypatch):
+    with running("abc", gib=ROOMY_GIB) as mesh:
+        job = mesh.submit({**GOAL, "sites": ["b", "c"]})
+        mesh.stop("bc")
+        mesh.until(lambda: "none of its rings serves" in job.survival.line)
+        monkeypatch.setattr(SurvivalWatch, "_remedies", lambda *_, **__: trio.sleep_forever())
+        mesh.start("bc")
+        mesh.served()
+        assert job.survival.line == "survive=site is unmet: its means have not been checked yet"

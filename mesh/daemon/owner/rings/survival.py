@@ -78,6 +78,7 @@ class SurvivalWatch:
         self._fallbacks: FallbackPlans | None = None
         self._fallbacks_for: tuple[str, str] | None = None
         self._positions = 0.0
+        self._was_down = False
         #: Most looks find the mesh as it was. A loss of the goal is predicted for its text, and for the recent ones.
         self._fates: dict[tuple[Loss, bool], Callable[..., Fate]] = defaultdict(lambda: LastResult(_fate_alone))
         #: When the planner may next be asked for other means, and the facts with which it was last asked.
@@ -92,6 +93,8 @@ class SurvivalWatch:
         async with trio.open_nursery() as nursery:
             copies = SpareCopies(self._view, nursery)
             while True:
+                if self._was_down and job.is_ready:  # a look may wait for the planner for minutes
+                    self._publish(self._unknown())
                 self._publish(await self._look(copies))
                 await self._restore()
                 await trio.sleep(LOOK_S)
@@ -103,6 +106,12 @@ class SurvivalWatch:
         job = self._job
         return job.state in (JobState.LOADING, JobState.READY) and job.shown_log.ongoing is None
 
+    def _unknown(self) -> Survival | None:
+        """What a job survives that cannot be looked at now: its goal is unmet, and without a goal nothing is said."""
+        asked, self._was_down = self._job.wanted, not self._job.is_ready
+        why = "none of its rings serves" if self._was_down else "its means have not been checked yet"
+        return Survival("").with_goal(GoalState(asked.survive, asked.max_pause_s, why)) if asked.survive else None
+
     async def _look(self, copies: SpareCopies) -> Survival | None:
         """Keep the fallback plans and their copies, and return what the job survives; None while that is unknown."""
         job, lead, recent = self._job, self._rings.lead, self._view.recent()
@@ -111,9 +120,7 @@ class SurvivalWatch:
         has_others = len(self._view.members()) > 1 and bool(with_stores(recent))
         if not (is_known and ((self._is_steady and (level or has_others)) or (level and job.is_ready))):
             copies.pause()  # a recovery needs the lines
-            if not level:
-                return None
-            return Survival("").with_goal(GoalState(level, job.wanted.max_pause_s, "none of its rings serves"))
+            return self._unknown()
         self._note_positions()
         fallbacks = self._fallbacks_of(lead, copies)
         planned, ready = self._placed(lead, only_ready=False), self._placed(lead, only_ready=job.has_served)
