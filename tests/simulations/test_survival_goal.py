@@ -145,11 +145,14 @@ def test_the_status_says_when_recent_texts_would_take_longer_than_the_goal():
 
 
 def test_a_job_that_answers_again_is_not_said_to_be_down_while_the_planner_is_busy(monkeypatch):
+    async def wait_for_planner(*_, **__):
+        await trio.sleep_forever()
+
     with running("abc", gib=ROOMY_GIB) as mesh:
         job = mesh.submit({**GOAL, "sites": ["b", "c"]})
         mesh.stop("bc")
         mesh.until(lambda: "none of its rings serves" in job.survival.line)
-        monkeypatch.setattr(SurvivalWatch, "_remedies", lambda *_, **__: trio.sleep_forever())
+        monkeypatch.setattr(SurvivalWatch, "_remedies", wait_for_planner)
         mesh.start("bc")
         mesh.served()
         assert job.survival.line == "survive=site is unmet: its means have not been checked yet"

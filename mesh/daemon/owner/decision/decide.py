@@ -28,7 +28,8 @@ Rules:
 7. The rings search one at a time, and take devices in the order of `ranking`. Nothing else waits for a search.
 8. A ring leaves a site at once if the job's constraints come to exclude that site, or if the site goes to sleep.
 9. A worker that its ring does not use becomes idle, and so do all workers of a ring that waits. They end instead if
-   the ring sleeps, if they may have caused its failure, or if their site is excluded.
+   the ring sleeps, if they may have caused its failure, or if their site is excluded: their KV caches have the job's
+   texts.
 10. The job has the rings, standbys and mirrors that `wanted` lists.
 
 Example: a ring on the sites a and b loses b. It has no standby, so it searches, and takes a plan on a and c (rule 2).
@@ -89,8 +90,8 @@ def decide(
         for step in decision.for_ring(ring, candidates.get(ring.id, ())):
             decision.note(step)
             steps.append(step)
-    if excluded := frozenset(inventory.excluded).intersection(site for site, own in inventory.workers.items() if own):
-        steps.append(Release(job.rings[0].id, excluded, ends=True, all_rings=True))  # their caches have the job's texts
+    if excluded := frozenset(site for site in inventory.excluded if inventory.workers.get(site)):  # rule 9
+        steps += [Release(ring.id, excluded, ends=True, all_rings=True) for ring in job.rings]
     if job.load is not None:  # rule 10
         parts, dismissed = wanted(job.load)
         steps += [*(End(part, why) for part, why in dismissed.items()), *map(Start, parts)]
