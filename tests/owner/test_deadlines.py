@@ -7,7 +7,7 @@ from mesh.daemon.owner.deployment.deadlines import (
     MAX_LATE_S,
     MIN_LATE_S,
     READING_S,
-    TICK_S,
+    STEP_S,
     AnswerTimeout,
     TokenDeadline,
 )
@@ -71,13 +71,13 @@ def test_a_ring_without_requests_owes_nothing():
 def test_an_answer_may_take_its_time_and_what_we_were_held_up_ourselves_does_not_count():
     timeout, now = AnswerTimeout(1.0, 0.0), 0.0
     while not timeout.expired(now):
-        now += TICK_S
-    assert now == pytest.approx(1.0, abs=2 * TICK_S)
+        now += STEP_S
+    assert now == pytest.approx(1.0, abs=2 * STEP_S)
 
     timeout = AnswerTimeout(1.0, 0.0)
-    assert not timeout.expired(0.9 * TICK_S)
+    assert not timeout.expired(0.9 * STEP_S)
     assert not timeout.expired(1000.0)  # suspended: what arrived meanwhile is not read yet
     now = 1000.0
     while not timeout.expired(now):
-        now += TICK_S
+        now += STEP_S
     assert now - 1000.0 >= READING_S

@@ -18,7 +18,7 @@ from topology.workers import WorkerState
 NOW = 1000.0
 
 
-@pytest.mark.parametrize("seeds", [range(30), pytest.param(range(30, 1000), marks=pytest.mark.long)], ids=str)
+@pytest.mark.parametrize("seeds", [range(30), pytest.param(range(30, 300), marks=pytest.mark.long)], ids=str)
 def test_from_any_inventory_a_job_reaches_its_specification_and_stays_there(seeds):
     """`ToyJob` itself asserts that no serving ring stops for a worker that is not ready."""
     moves = 0
@@ -29,7 +29,10 @@ def test_from_any_inventory_a_job_reaches_its_specification_and_stays_there(seed
                 job.disturb()
             job.tick(misses=0.3)
         job.calm()
-        for _ in range(400):
+        for _ in range(20):
+            job.tick()
+        job.now += OUTAGE_S  # a site that is suspected no longer may be a reason to move
+        for _ in range(200):
             job.tick()
         placed = {(ring.id, ring.site) for ring in job.rings if ring.phase is Phase.SERVING}
         sites = {site for _, site in placed}

@@ -7,7 +7,7 @@ import pytest
 from mesh.daemon.owner.decision.demand import COOLDOWN_S, Demand
 from mesh.daemon.owner.decision.wanted import (
     KEEP_S,
-    STEADY_S,
+    LONG_TEXT_S,
     JobFacts,
     Kind,
     ListedFacts,
@@ -32,7 +32,7 @@ SERVING, LOADING, STUCK = ListedFacts("j"), ListedFacts("j", is_ready=False), Li
 QUIET = JobFacts(Constraints(), demand(0), listed=[SERVING], drained={"a": False, "b": False})
 CROWDED = QUIET._replace(asked=Constraints(max_replicas=3), demand=demand(4), queued=4)
 OLD, YOUNG = ScaledFacts("j-r1", frozenset("a")), ScaledFacts("j-r2", frozenset("b"))
-LONG = SpareFacts("j", bare_stages=1, positions=1000, long_s=STEADY_S)
+LONG = SpareFacts("j", bare_stages=1, positions=1000, long_s=LONG_TEXT_S)
 
 
 def test_a_job_gets_the_listed_rings_that_it_lacks():
