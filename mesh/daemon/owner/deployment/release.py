@@ -72,8 +72,10 @@ class RingWorkers:
         If this `ends` them, the ring's idle workers end too, or those of `all_rings` of the job.
         """
         job, sites = self._ring.job, self._unused_at(keep, former)
-        for site in hosts_of(self._view, job.id) if ends else ():
-            if (term := self._view.terms(site).get(job.id)) and term.holder == job.owner:  # a rival's workers may serve
+        for site in () if keep else hosts_of(self._view, job.id):
+            term = self._view.terms(site).get(job.id)
+            is_own = term is not None and term.holder == job.owner  # a rival's workers may serve
+            if is_own and (ends or (self._in_use({site}) and site not in self._lost())):  # such as those of a move
                 sites.add(site)
         sites = sites if at is None else sites.intersection(at)
         step = Release(self._ring.id, frozenset(sites), keep, ends, all_rings)
@@ -97,9 +99,12 @@ class RingWorkers:
 
     def _unused_at(self, keep: frozenset[str], former: frozenset[str]) -> set[str]:
         """The sites with a worker that is not to `keep`: a `former` one, or one that they report beside the others."""
-        found = reported(self._view, self._ring.id, set(map(site_of, keep)))
-        in_use = (key for key, worker in found.items() if worker.state is not WorkerState.IDLE)
-        return set(map(site_of, former.union(in_use) - keep)).difference(self._lost())
+        unused = former.union(self._in_use(set(map(site_of, keep)))) - keep
+        return set(map(site_of, unused)).difference(self._lost())
+
+    def _in_use(self, sites: set[str]) -> set[str]:
+        found = reported(self._view, self._ring.id, sites)
+        return {key for key, worker in found.items() if worker.state is not WorkerState.IDLE}
 
     def _pending(self) -> dict[Release, tuple[float, trio.Event]]:
         since_s = trio.current_time() - TICK_S

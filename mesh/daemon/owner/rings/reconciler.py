@@ -200,7 +200,7 @@ class Reconciler:
             is_closing=self._rings.lead.serving.closing,
             is_on_demand=bool(job.keep_alive_s),
             quota_left_bytes=self._context.quota_left(),
-            drained={site.name: site.drained for site in sites},
+            drained={site.name: site.drained or self._context.view.is_drained(site.name) for site in sites},
             listed=[ListedFacts(ring.id, ring.is_ready, ring.is_stuck) for ring in job.listed_rings],
             scaled=scaled,
             queued=queued,
