@@ -57,6 +57,7 @@ from mesh.daemon.owner.restart.listed import ListedModels
 from mesh.daemon.owner.restart.store import JobStore
 from mesh.daemon.owner.succession.replication import JobReplicator
 from mesh.daemon.owner.succession.successor import Adopt, Successor
+from mesh.daemon.owner.updates.rollout import Rollout
 from mesh.daemon.power.entry import POWER
 from mesh.daemon.power.machine import Machine
 from mesh.daemon.power.service import Power
@@ -66,6 +67,7 @@ from mesh.daemon.services.mesh_service import MeshServicer, Read
 from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.daemon.services.peer_service import PeerServicer, Ticketing
 from mesh.daemon.services.server import Service
+from mesh.daemon.services.updates import ServiceUpdates
 from mesh.daemon.serving.servers import JobServers
 from mesh.daemon.trust.cluster import Cluster
 from mesh.daemon.trust.guard import Guard
@@ -357,6 +359,18 @@ class ControlPlane:
             wait_s=config.restart_wait_s,
         )
         self.peer.tombstones = self.keeper.tombstones
+        self.rollout = Rollout(
+            self.registry, self.view, services=self.any_job.services, withdrawn=self.peer.withdrawn, wall=s.wall
+        )
+        self.updates = ServiceUpdates(
+            self.registry,
+            self.view,
+            self.any_job,
+            self.rollout,
+            on_change=self._publish_jobs,
+            wall=s.wall,
+            stored=self.keeper.flush,
+        )
         self.listed = ListedModels(
             site,
             config.serve,
@@ -366,6 +380,7 @@ class ControlPlane:
             withdrawn=self.peer.withdrawn,
             lists=partial(listed_by, gossip, self.view),
             token_hex=s.token_hex,
+            services=self.any_job.services,
         )
 
     def client_service(self, logs: Read, events: Read) -> MeshServicer:
@@ -380,6 +395,7 @@ class ControlPlane:
             check_name=(lambda model, administrator, fetches: None) if weights is None else weights.names.check,
             published=None if weights is None else weights.published,
             directory=self.directory,
+            updates=self.updates,
             read_training=read_submission,
             stored=self.keeper.flush,
             accountant=self.peer.accountant,
@@ -404,8 +420,10 @@ class ControlPlane:
             modelfiles=None if self.directory is None else self.directory.modelfiles,
             dial_back=None if s.switch is None else s.switch.dial_back,
         )
+        for_clients = self.client_service(logs, events)
+        self.listed.update = for_clients.apply_entry
         return [
-            (mesh_pb2_grpc.add_MeshServicer_to_server, self.client_service(logs, events)),
+            (mesh_pb2_grpc.add_MeshServicer_to_server, for_clients),
             (peer_pb2_grpc.add_PeerServicer_to_server, for_peers),
         ]
 
@@ -451,6 +469,7 @@ class ControlPlane:
         nursery.start_soon(self.any_job.run, partial(gossip.events, "jobs"))
         nursery.start_soon(self.keeper.run, partial(gossip.events, "jobs"))
         nursery.start_soon(self.listed.run)
+        nursery.start_soon(self.rollout.run)
         nursery.start_soon(watch_members, gossip, self.registry, self.view, self.peer.presence)
         remember = partial(remember_members, presence=self.peer.presence, protected=self.protected)
         nursery.start_soon(remember, gossip, data, self._around.config.site, cluster, self._around.in_thread)

@@ -21,7 +21,7 @@ from mesh.daemon.network.loads import LOAD
 from mesh.daemon.network.presence import Presence, processor_name
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.registry import Registry
-from mesh.daemon.owner.restart.listed import key_of
+from mesh.daemon.owner.restart.listed import listed_keys
 from mesh.daemon.power.entry import POWER, read_power
 from mesh.devices.local import LocalDevice
 from mesh.errors import ConfigError
@@ -80,7 +80,7 @@ def capabilities(config: PeerConfig, devices: list[LocalDevice]) -> dict[str, An
     if config.price_per_hour:
         entry["price_per_hour"] = config.price_per_hour
     if config.serve:
-        entry["serve"] = [key_of(model) for model in config.serve]
+        entry["serve"] = listed_keys(config.serve)
     if config.transport != "auto":
         entry["transport"] = config.transport
     if config.trusted_fabric:

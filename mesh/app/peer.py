@@ -552,9 +552,9 @@ class Peer:
 
     def _model_of(self, job: str) -> str:
         if job in self._registry:
-            return self._registry.get(job).job.model_name
-        published = self.elsewhere().get(job)
-        return "" if published is None else published[1].model
+            return self._registry.get(job).job.label
+        _, entry = self.elsewhere().get(job, ("", PublishedJob()))
+        return entry.revisions[0].name if entry.revisions else entry.model
 
     def gossip_refused_total(self) -> Mapping[str, int]:
         """Counts of the gossip input that was rejected, by kind."""
@@ -616,6 +616,7 @@ def _published(job: OwnedJob, used_s: float | None = None) -> PublishedJob:
         successors=job.successors.sites,
         appointments=title.appointments,
         names=tuple(job.names),
+        revisions=tuple(each.published for each in job.revisions),
         asked=tuple(mark(job.owner, request) for request in job.idempotency_keys),
         workload=job.workload,
         listed=job.listed,

@@ -71,6 +71,8 @@ class LoadMeter:
             lines.append(f"and {len(steps) - MAX_STEPS} more")
         if self._status.waiting_for:
             lines.append(one_line(f"waiting for {self._status.waiting_for}"))
+        elif self._status.state == JobState.READY:
+            lines += (one_line(f"waiting for {each['pending']}") for each in self._status.revisions if each["pending"])
         return lines
 
     def __str__(self) -> str:

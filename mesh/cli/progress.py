@@ -9,7 +9,9 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
 
 from mesh.cli.frame import REPORTER, note
 from mesh.cli.load_meter import LoadMeter, duration
@@ -27,6 +29,16 @@ KEEP_ALIVE_S: Final = 300.0
 LINE_S: Final = 10.0
 #: The watch is restarted at this interval, so that a job that sends no updates is checked too.
 TICK_S: Final = 5.0
+
+Timeout = Annotated[
+    float | None,
+    typer.Option(
+        "--timeout",
+        metavar="SECONDS",
+        min=0.001,
+        help="How long to wait until the job is ready [default: as long as it makes progress].",
+    ),
+]
 
 
 class LoadTimeout(DeadlineExceeded):

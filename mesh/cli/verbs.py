@@ -33,6 +33,8 @@ SECTIONS: Final[dict[str, dict[str, Place | VerbGroup]]] = {
     "Models": {
         "serve": "models.chat:serve",
         "submit": "models.jobs:submit",
+        "apply": "models.updates:apply",
+        "rollback": "models.updates:rollback",
         "generate": "models.jobs:generate",
         "explain": "models.explain:explain",
         "verify": "models.verify:verify",

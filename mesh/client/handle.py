@@ -6,12 +6,14 @@ import logging
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from mesh.errors import DeadlineExceeded, JobNotFound, MeshError, PeerUnreachable
+from mesh.errors import DeadlineExceeded, JobFailed, JobNotFound, MeshError, PeerUnreachable
+from mesh.names.forms import name_key
 from mesh.protocol.job_states import JobState
 from mesh.protocol.modelfile import Modelfile
 from mesh.wire.v1 import mesh_pb2 as pb
 
 if TYPE_CHECKING:
+    from mesh.protocol.documents import RevisionReport, UpdatePreview
     from mesh.protocol.values import JobStatus
 
 logger = logging.getLogger(__name__)
@@ -27,8 +29,19 @@ def warn_of(status: JobStatus) -> None:
 class Handle:
     """A client's handle to a job, with the last received status. Subclasses make the calls."""
 
-    def __init__(self, status: JobStatus, *, submitted: bool = False, modelfile_json: str = "") -> None:
-        """Wrap a job's status. `submitted` marks a handle from `submit`, which stands for one submission."""
+    def __init__(
+        self,
+        status: JobStatus,
+        *,
+        submitted: bool = False,
+        modelfile_json: str = "",
+        name: str = "",
+        follows: bool = True,
+    ) -> None:
+        """Wrap a job's status. `submitted` marks a handle from `submit`, which stands for one submission.
+
+        With the `name` of one of the job's services, the handle `follows` that service to its later jobs.
+        """
         self._last = status
         self._submitted = submitted
         self._withdrawn = False
@@ -38,10 +51,47 @@ class Handle:
         self.shared = status.shared
         #: The Modelfile of the submitted name, which applies to the requests of this handle; None without one.
         self.modelfile = Modelfile.read(modelfile_json)
+        #: What the submission has done to its service; None for a handle of no submission under a name.
+        self.update: UpdatePreview | None = None
+        self._name = name
+        own = self._revision
+        #: The id of the service that the handle follows, and the number of the revision whose update is under way.
+        self._service = own["service"] if own and follows else ""
+        self._awaited = own["number"] if own and own["pending"] and submitted else 0
+
+    @property
+    def _revision(self) -> RevisionReport | None:
+        return next((each for each in self._last.revisions if name_key(each["name"]) == name_key(self._name)), None)
+
+    @property
+    def _reference(self) -> pb.JobRef:
+        """The job of the handle's update while that is under way, and afterwards the job that has the name."""
+        return pb.JobRef(job=self.id, service=self._service, revision=self._awaited)
+
+    def _for_service(self, request: pb.GenerateRequest) -> pb.GenerateRequest:
+        request.service = self._service
+        return request
+
+    def _is_ready(self) -> bool:
+        """Whether a wait is over, by the last status. Raises the error of the job, or of the handle's update."""
+        status, own = self._last, self._revision
+        is_undone = own is not None and 0 < self._awaited < own["number"] and bool(own["failure"])
+        if failure := status.failure or (own and is_undone and JobFailed(own["failure"])):
+            self._withdrawn |= bool(self._awaited)  # so `cancel` leaves the revision that serves on
+            self._awaited = 0
+            raise failure
+        if own is None or not own["pending"]:
+            self._awaited = 0
+        return status.state == JobState.READY and not self._awaited
+
+    @property
+    def revision(self) -> int:
+        """The number of the job's revision of the handle's service; 0 for a handle of no service."""
+        return own["number"] if (own := self._revision) else 0
 
     @property
     def id(self) -> str:
-        """The job's id, which is unique in the mesh."""
+        """The job's id, which is unique in the mesh. For a service, that of the job which was last seen to serve it."""
         return self._last.id
 
     @property
@@ -69,9 +119,9 @@ class Handle:
         """
         if unless_shared is None:
             if self._unanswered_cancel is None and not self._withdrawn:
-                self._unanswered_cancel = pb.JobRef(job=self.id, unless_shared=self._submitted)
+                self._unanswered_cancel = pb.JobRef(job=self.id, unless_shared=self._submitted, name=self._name)
             return self._unanswered_cancel
-        return pb.JobRef(job=self.id, unless_shared=unless_shared, keep_alive_s=keep_alive_s)
+        return pb.JobRef(job=self.id, unless_shared=unless_shared, keep_alive_s=keep_alive_s, name=self._name)
 
     def _note_cancelled(self, status: JobStatus, unless_shared: bool | None) -> None:
         """Record the peer's reply to a cancellation."""
@@ -90,6 +140,8 @@ class Handle:
         """Build the error for a job that did not become ready in time."""
         last = self._last
         loaded = f", {last.loaded_bytes} of {last.total_bytes} bytes loaded" if last.total_bytes else ""
+        if (own := self._revision) and self._awaited and last.state == JobState.READY:
+            return DeadlineExceeded(f"{own['name']} still waited for {own['pending']} after {timeout_s:g} s")
         return DeadlineExceeded(f"job {last.id} was still {last.state} after {timeout_s:g} s{loaded}")
 
 

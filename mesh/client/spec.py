@@ -32,6 +32,8 @@ def job_spec(
     name: str = "",
     index: str = "",
     foreground: bool = False,
+    accept_pause: bool = False,
+    widen: bool = False,
 ) -> pb.JobSpec:
     """Build the protobuf message that submits a job.
 
@@ -49,6 +51,8 @@ def job_spec(
         name=name,
         index=index,
         foreground=foreground,
+        accept_pause=accept_pause,
+        widen=widen,
     )
 
 

@@ -272,7 +272,7 @@ class Training(Handle):
             if left_s <= 0:
                 raise self._timeout_error(timeout_s)
             try:
-                with closing(self.mesh._watch(self.id, min(left_s, WATCH_S))) as states:
+                with closing(self.mesh._watch(self._reference, min(left_s, WATCH_S))) as states:
                     for status in states:
                         self._last = status
                         self._warn(status)

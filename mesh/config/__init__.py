@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any, Literal, get_origin
 
 import platformdirs
-from pydantic import Field, ValidationError, ValidationInfo, field_serializer, field_validator
+from pydantic import BaseModel, Field, ValidationError, ValidationInfo, field_serializer, field_validator
 from pydantic_settings import BaseSettings, EnvSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict
 
 from mesh.common.address import DEFAULT_ADDRESS, PORT, split_address, with_port
@@ -33,7 +33,7 @@ from mesh.common.resolver import RESOLVER
 from mesh.common.stored_formats import newer_format
 from mesh.common.user_text import EncodingError, decode
 from mesh.config.power import MAX_WOKEN, SLEEP_AFTER_S, Command, WakeMethod
-from mesh.config.served_model import ServedModels
+from mesh.config.served_model import ServedModel, ServedModels
 from mesh.config.values import (
     AUTO,
     NO_DEVICE,
@@ -486,6 +486,22 @@ def _renamed(config: PeerConfig, origins: Mapping[str, str], has_identity: Calla
         f"it is called {config.site}, and {config.data_dir.parent} holds the identity of {', '.join(names)}: "
         f"if that is this machine, give --site {names[0]}"
     )
+
+
+def served_in(path: Path) -> tuple[ServedModel, ...]:
+    """The `serve` entries of a configuration file, whatever its other settings. Raises ConfigError."""
+    document = read_file(path, "the file")
+    if "serve" not in document:
+        raise ConfigError(f"{path} has no [[serve]] entry; for a mesh without services, write `serve = []`")
+    values = {"serve": document["serve"]}
+    try:
+        return _Served.model_validate(values).serve
+    except ValidationError as error:
+        raise ConfigError(_explained(error, values, {"serve": f"in {path}"})) from None
+
+
+class _Served(BaseModel):
+    serve: ServedModels
 
 
 def read_file(path: Path, origin: str) -> dict[str, Any]:

@@ -23,6 +23,14 @@ class KnownModel(NamedTuple):
         return (*self.aliases, self.name, last_part(self.name))
 
 
+class ServiceName(NamedTuple):
+    """A name that a job holds, the id of its service, and how replies name the job's revision."""
+
+    name: str
+    service: str
+    system_fingerprint: str
+
+
 class JobLocation(NamedTuple):
     """A job as this peer knows it for routing one user's requests: its names, its state, and the user's access."""
 
@@ -65,6 +73,8 @@ class JobLocation(NamedTuple):
     is_unloaded: bool = False
     #: Whether it is protected, and the user is known not to be among its users. Lists of models leave it out.
     is_hidden: bool = False
+    #: The services whose names it holds.
+    services: tuple[ServiceName, ...] = ()
 
 
 class ModelFile(NamedTuple):

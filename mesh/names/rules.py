@@ -33,7 +33,8 @@ Rules from a name to a model (`ModelIndex.model`):
 
 Rules from a name to its jobs (`ModelIndex.route`):
 
-5. A job's id means that job. A job also answers to the names that it was given, and to those of its adapters and model.
+5. A job's id means that job, and a service's name means the one job that holds it (`mesh.daemon.jobs.revisions`). A job
+   also answers to the names of its adapters and model.
    But a foreign job takes no name that means something here: none of this site's files, aliases and published models,
    no hub name and no name of the catalog. Only its model's own name counts, if the name means that model: it is the
    same hub name, a model that a trusted site shares, or a file with the exact name and the size of the catalog's.
@@ -78,7 +79,7 @@ from mesh.models.gguf_names import QUANTISATION, is_gguf, quantisation_of, witho
 from mesh.models.hub import MAIN, HubName
 from mesh.names import refusals
 from mesh.names.catalog import catalog, entry_called
-from mesh.names.entries import JobLocation, KnownModel, ModelFile, RemoteModel
+from mesh.names.entries import JobLocation, KnownModel, ModelFile, RemoteModel, ServiceName
 from mesh.names.fingerprint import UNKNOWN, Fingerprint
 from mesh.names.forms import (
     LATEST,
@@ -453,6 +454,8 @@ class ModelIndex:
         jobs = live(self.jobs)
         if by_id := [job for job in jobs if job.job == ref.typed]:
             return by_id
+        if holder := [job for job in self._jobs_called(ref.typed) if service_called(job, ref.typed)]:
+            return holder
         jobs = [job for job in jobs if not (job.is_outdated and job.gives_way)]
         if local := self._local_content(ref):
             fits = [self._fit(job, ref, local) for job in jobs]
@@ -624,6 +627,11 @@ def adapter_called(job: JobLocation, name: str) -> str:
     if not job.adapters or _is_own_name(job, name) or (job.is_foreign and _is_public(name)):
         return ""
     return next((adapter for adapter in job.adapters if is_among(name, [adapter])), "")
+
+
+def service_called(job: JobLocation, name: str) -> ServiceName | None:
+    """The job's service that a request for the model `name` means, if it means one."""
+    return next((each for each in job.services if is_among(name, [each.name])), None)
 
 
 def is_among(name: str, names: Iterable[str]) -> bool:

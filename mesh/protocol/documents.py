@@ -535,6 +535,40 @@ class WorkerReport(TypedDict):
     state: str
 
 
+class RevisionReport(TypedDict):
+    """A revision of a service, which a job serves or has served."""
+
+    #: The name of the service, and an id that tells it from any other service that has had the name.
+    name: str
+    service: str
+    number: int
+    #: "trial" or "awaited" while it loads, of which only the second makes requests wait; "current"; or "replaced".
+    standing: str
+    #: What its update still waits for; empty once that is complete. Only the job's owner tells.
+    pending: str
+    #: If it has undone an update in place: why. Only the job's owner tells.
+    failure: str
+
+
+class UpdatePreview(TypedDict):
+    """What a submission under a name does, or would do."""
+
+    name: str
+    #: "create", "unchanged", "in place", or how a new job gets its memory: "beside", "by ring" or with a "pause".
+    action: str
+    #: The number of the revision that it leads to.
+    revision: int
+    #: Each change in words, and what it widens of privacy and users.
+    changes: list[str]
+    widens: list[str]
+    #: The sites of the plan, the memory that it loads, and the plan's price. Unknown ones are empty or 0.
+    sites: list[str]
+    loaded_bytes: int
+    price_per_hour: float
+    #: The predicted time for which requests would wait.
+    pause_s: float
+
+
 class RingReport(TypedDict):
     """A ring of a job."""
 
@@ -609,6 +643,9 @@ class JobStatusDict(TypedDict):
     standbys: tuple[StandbyReport, ...]
     shortfalls: tuple[ShortfallReport, ...]
     as_of: float | None
+    revisions: tuple[RevisionReport, ...]
+    service: str
+    revision: int
 
 
 class ServingFigures(_Load):

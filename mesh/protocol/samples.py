@@ -15,6 +15,8 @@ RECOMPUTE: Final = "recompute"
 SAMPLE_MARK: Final = ".verify:"
 #: A sample has at most this many positions, of which the last are decode steps.
 SAMPLE_ROWS, DECODED_ROWS = 32, 8
+#: The length of the answer to the trial request of an update.
+TRIAL_TOKENS = 4
 #: The largest packed sample: input and output, 4 bytes an element, for rows of 30,000 elements.
 MAX_SAMPLE_BYTES: Final = 15 << 19
 

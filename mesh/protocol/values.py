@@ -16,6 +16,7 @@ from mesh.protocol.documents import (
     LoadingStep,
     PassTimings,
     RecoveryReport,
+    RevisionReport,
     RingReport,
     ShortfallReport,
     StandbyReport,
@@ -104,6 +105,18 @@ class JobStatus:
     shortfalls: tuple[ShortfallReport, ...] = ()
     #: If this is only the last word of a lost owner: when that was lost, in seconds since 1970. Otherwise None.
     as_of: float | None = None
+    #: Its revision of each service that it serves or has served, those that it has lost last.
+    revisions: tuple[RevisionReport, ...] = ()
+
+    @property
+    def service(self) -> str:
+        """The name of its first service; empty if it has none."""
+        return self.revisions[0]["name"] if self.revisions else ""
+
+    @property
+    def revision(self) -> int:
+        """The number of its revision of that service; 0 if it has none."""
+        return self.revisions[0]["number"] if self.revisions else 0
 
     @property
     def condition(self) -> str:
@@ -139,7 +152,7 @@ class JobStatus:
         document = asdict(self)
         document["plan"] = document.pop("plan_document")
         del document["told_condition"], document["context_may_grow"]
-        document["condition"] = self.condition
+        document |= {"condition": self.condition, "service": self.service, "revision": self.revision}
         return cast(JobStatusDict, document)
 
     @classmethod
@@ -191,6 +204,7 @@ class JobStatus:
             standbys=tuple(observed.get("standbys", ())),
             shortfalls=tuple(observed.get("shortfalls", ())),
             as_of=observed.get("as_of"),
+            revisions=_list_from(message.revisions_json),
         )
 
 

@@ -6,6 +6,7 @@ when all users have gone. `simulations.peers.oracle` judges how long the clients
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -83,6 +84,8 @@ MAX_MESSAGES = 400.0
 SETTLING_S = 150.0
 #: The faults under which a credential may be refused for its time.
 CLOCKS = (FaultAction.WRONG_TIME, FaultAction.WRONG_DATE, FaultAction.YEAR)
+#: The time for a narrower constraint to reach a job's workers: a call and its answer.
+UPDATING_S = 1.0
 
 
 class CheckedRun(ABC):
@@ -118,6 +121,8 @@ class CheckedRun(ABC):
         #: By job, the user who submitted it and its first owner.
         self.submitters: dict[str, str] = {}
         self.origins: dict[str, str] = {}
+        #: By job, its constraints on places, and when an update has last changed those.
+        self.confinements: dict[str, tuple[object, float]] = {}
         #: What any job has done without, because its workers crashed.
         self.suspects: set[Suspect] = set()
         self.sent_before = self.tokens_before = 0
@@ -503,15 +508,29 @@ def evictions_follow_rank(simulation: CheckedRun) -> Iterator[str]:
 
 
 def jobs_stay_where_they_may(simulation: CheckedRun) -> Iterator[str]:
-    """No worker is at an excluded site, and a ring's ends and a job's successors are where its text may go."""
+    """No worker is at an excluded site, and a ring's ends and a job's successors are where its text may go.
+
+    An update of those places has `UPDATING_S` to reach the workers. A ring that it has taken off its devices keeps its
+    former plan only as a record.
+    """
     for job in (each.job for each in _served(simulation)):
         asked, origin = job.wanted, simulation.origins.setdefault(job.id, job.owner)
-        if job.plan is None or not (asked.sites or asked.exclude_sites or asked.pinned):
+        places, now_s = (asked.sites, asked.exclude_sites, asked.private, asked.trusted_sites), simulation.clock.now_s
+        before, updated_s = simulation.confinements.setdefault(job.id, (places, -math.inf))
+        if before != places:
+            _, updated_s = simulation.confinements[job.id] = places, now_s
+        if (
+            job.plan is None
+            or not (asked.sites or asked.exclude_sites or asked.pinned)
+            or now_s < updated_s + UPDATING_S
+        ):
             continue
         holders = set(asked.sites or simulation.sites).difference(asked.exclude_sites)
         readers = holders.intersection([origin] if asked.private else asked.trusted_sites or holders)
         working = {each.site for each in simulation.floor.workers if job.id in each.job}
         rings = job.plan.stages, *(each.stages for each in job.plan.replicas)
+        if updated_s > -math.inf:
+            rings = tuple(ring.plan.stages for ring in job.rings if ring.plan and ring.is_placed and not ring.next_plan)
         ends = {shard.site for ring in rings for stage in (ring[0], ring[-1]) for shard in stage.shards}
         yield from (f"job {job.id} has weights at {site}" for site in sorted(working - holders))
         yield from (f"job {job.id} has text at {site}" for site in sorted(ends.union(job.successors.sites) - readers))

@@ -16,7 +16,7 @@ from mesh.daemon.jobs.protected import ProtectedJob
 from mesh.daemon.owner.restart.store import StoredJobs
 from mesh.daemon.owner.restart.stored import StoredJob
 from mesh.errors import ConfigError
-from mesh.frontend.calls import DecodeTokens, HelperRequest, OpenTokenizer, PreparePrompt
+from mesh.frontend.calls import DecodeTokens, HelperRequest, OpenTokenizer, PreparePrompt, TokenizePrompt
 from mesh.frontend.operations import HelperOperations
 from mesh.frontend.planning import FindMirrors, MakePlan, RestoreGoal, SpreadLayers
 from mesh.gossip.membership.absent import KnownSite
@@ -162,6 +162,9 @@ class Planner:
                 prompt = {"tokens": list(message.tokens.ids), "sampling": message.sampling}
                 hashes = prefix_hashes(message.tokens.ids)
                 return {"ok": {**prompt, "prefixes": hashes, "shown": [], "reasoning_end": "", "retag": False}}
+            case TokenizePrompt():
+                await trio.lowlevel.checkpoint()
+                return {"ok": mesh_pb2.Tokenized().SerializeToString()}
             case DecodeTokens():
                 await trio.lowlevel.checkpoint()
                 return {"ok": ([""] * len(request.tokens), "", [b""] * len(request.raw))}
@@ -231,7 +234,8 @@ async def inspect(model: str, site: str = "", models: Sequence[ModelSpec] = (MOD
     """Stand in for inspecting a model's files: return the description of the one that is `named` so."""
     await trio.sleep(0.05)
     spec = named(models, model)
-    return ModelInfo(spec, Path("toy"), frozenset(), model, content=spec.name, fingerprint=fingerprint_at(site))
+    file = fingerprint_at(site) if spec == models[0] else fingerprint_at(site)._replace(local=f"{site} {spec.name}")
+    return ModelInfo(spec, Path("toy"), frozenset(), model, content=spec.name, fingerprint=file)
 
 
 async def adopt(model: str, info: ModelInfo, offer: bytes) -> ModelInfo:

@@ -22,6 +22,7 @@ from tests.support.e2e.friends import WAIT_S, until, until_answer
 from tests.support.paths import SMOLLM
 from tests.support.weights.ollama_store import create
 from tests.support.worker import tiny_files
+from tests.support.worker.tiny_files import one_letter
 
 pytestmark = pytest.mark.e2e
 #: A model takes 8.7 MiB with 2,048 tokens of context, and 3.25 MiB for each 1,024 more.
@@ -29,31 +30,20 @@ DEVICE = "cpu,threads=1,memory=20MiB,flops=50e9,bandwidth=10e9"
 FILES = {"a": "a", "b": "b", "c": "c", "c++": "d", "ann/Poet/same": "e", "bob/Law/same": "f", "swap": "g", "own": "h"}
 
 
-def write(path, letter):
-    """A model that writes only this letter."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    sizes = {"context_length": 32768}
-    tensors = tiny_files.tensors_of(tiny_files.decoder(path, changes=sizes))
-    tensors["token_embd.weight"][:, 0], tensors["output_norm.weight"][:] = 1000, 1
-    tensors["output.weight"] *= ord(letter) / 100
-    tensors["output.weight"][tiny_files.TOKENS.index(letter), 0] = 100
-    return tiny_files.decoder(path, changes=sizes, tensors=tensors)
-
-
 @pytest.fixture(scope="module")
 def root(tmp_path_factory):
     root = tmp_path_factory.mktemp("stores")
     for name, letter in FILES.items():
-        write(root / "home" / f"{name}.gguf", letter)
-    write(root / "laptop" / "own.gguf", "i")
-    blob = write(root / "ollama" / "blobs" / "new.gguf", "j")
+        one_letter(root / "home" / f"{name}.gguf", letter)
+    one_letter(root / "laptop" / "own.gguf", "i")
+    blob = one_letter(root / "ollama" / "blobs" / "new.gguf", "j")
     digest = hashlib.sha256(blob.read_bytes()).hexdigest()
     blob.rename(blob.with_name(f"sha256-{digest}"))
     for name in ("registry.ollama.ai/team/helper/v1", "hf.co/makers/Tiny-GGUF/F32"):
         (manifest := root / "ollama" / "manifests" / name).parent.mkdir(parents=True)
         layer = {"mediaType": "application/vnd.ollama.image.model", "digest": f"sha256:{digest}"}
         manifest.write_text(json.dumps({"layers": [layer]}))
-    weights = write(root / "pirates.gguf", "p").read_bytes()
+    weights = one_letter(root / "pirates.gguf", "p").read_bytes()
     create(root / "ollama", "flint", weights, system="Arr.", params={"num_predict": 3, "temperature": 0})
     create(root / "ollama", "silver", weights, template="> {{ .Prompt }} <", params={"num_predict": 2, "top_k": 1})
     create(root / "ollama", "mute", weights, params={"stop": list("abcdefghijklmnopqrstuvwxyz"), "top_k": 1})
@@ -198,7 +188,7 @@ def test_of_two_files_of_one_name_the_named_file_answers(fleet, root):
 @pytest.mark.long
 def test_a_replaced_file_answers_the_next_request(fleet, root):
     assert ask(fleet, "swap") == "g"
-    write(root / "next.gguf", "k").rename(root / "home" / "swap.gguf")
+    one_letter(root / "next.gguf", "k").rename(root / "home" / "swap.gguf")
     assert ask(fleet, "swap") == ask(fleet, "swap.gguf") == "k"
 
 
@@ -294,7 +284,7 @@ def test_ollamas_name_for_a_file_of_the_hub_works_at_another_site(fleet, answers
 
 def test_a_replaced_file_answers_at_the_site_that_loaded_it_from_another(fleet, root, answers):
     def replace_by(letter):
-        write(root / "next.gguf", letter).rename(root / "home" / "swap.gguf")
+        one_letter(root / "next.gguf", letter).rename(root / "home" / "swap.gguf")
         with mesh.connect(fleet.address("home")) as client:
             client.models()  # or the scan would come within 30 s
 
@@ -307,10 +297,10 @@ def test_a_replaced_file_answers_at_the_site_that_loaded_it_from_another(fleet, 
 
 
 def test_a_submitted_job_keeps_its_content_and_its_name_goes_to_the_next_submission(fleet, root, answers):
-    path = write(root / "exports" / "tuned.gguf", "n")
+    path = one_letter(root / "exports" / "tuned.gguf", "n")
     with mesh.connect(fleet.address("home")) as client:
         former = client.submit(path, constraints={"context": 512}).wait(WAIT_S)  # with no spare memory to give up
-        write(root / "next.gguf", "o").rename(path)
+        one_letter(root / "next.gguf", "o").rename(path)
         assert ask(fleet, "tuned") == "n"
         client.submit(path).wait(WAIT_S)
     assert answers("tuned") == answers(path) == {"o"} and answers(former.id) == {"n"}
@@ -320,12 +310,12 @@ def test_a_submitted_job_keeps_its_content_and_its_name_goes_to_the_next_submiss
 @pytest.mark.parametrize(("owner", "is_held"), [("home", True), ("laptop", False)])
 @pytest.mark.in_ci(rows=1)
 def test_a_job_finishes_its_answers_before_the_replacement_of_its_file_takes_its_memory(fleet, root, owner, is_held):
-    path = write(root / "home" / f"for-{owner}.gguf", "w")
+    path = one_letter(root / "home" / f"for-{owner}.gguf", "w")
     with mesh.connect(fleet.address("home")) as home, mesh.connect(fleet.address(owner)) as client:
         home.models()  # or the scan would come within 30 s
         until_answer("w", lambda: ask(fleet, path.name, owner))
         former = client.submit(path.name) if is_held else client.job(path.name)
-        write(root / "next.gguf", "x").rename(path)
+        one_letter(root / "next.gguf", "x").rename(path)
         with pytest.raises(mesh.RequestError, match="files were replaced"):
             former.generate("x" * 6000, max_tokens=1)
         home.plan(path)  # inspects the new file, so that its job asks for memory early in the answer
@@ -338,10 +328,10 @@ def test_a_job_finishes_its_answers_before_the_replacement_of_its_file_takes_its
 
 @pytest.mark.long
 def test_a_job_that_cannot_load_its_replaced_file_again_says_so(fleet, root):
-    path = write(root / "exports" / "gone.gguf", "u")
+    path = one_letter(root / "exports" / "gone.gguf", "u")
     with mesh.connect(fleet.address("home")) as client:
         former = client.submit(path).wait(WAIT_S)
-        write(root / "next.gguf", "v").rename(path)
+        one_letter(root / "next.gguf", "v").rename(path)
         client.submit(path).wait(WAIT_S)  # which takes the former job's spare memory
         with pytest.raises(mesh.ModelError, match=r"changed since the job began.*submit it again"):
             former.generate("hi", max_tokens=1)
@@ -378,18 +368,18 @@ def test_a_file_that_is_overwritten_with_its_size_and_time_kept_gets_no_former_p
             job.cancel()
         return generation.text, generation.timings.get("cached", 0)
 
-    path, prefixes = write(root / "exports" / "kept.gguf", "q"), fleet.data_dir("home") / "prefixes"
+    path, prefixes = one_letter(root / "exports" / "kept.gguf", "q"), fleet.data_dir("home") / "prefixes"
     stored, before = set(prefixes.glob("*/*")), path.stat()
     assert answer() == ("q", 0)
-    path.write_bytes(write(root / "next.gguf", "r").read_bytes())
+    path.write_bytes(one_letter(root / "next.gguf", "r").read_bytes())
     os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
     assert answer() == ("r", 0)
 
 
 def test_a_model_that_ollama_creates_again_answers_with_its_new_weights(fleet, root):
-    create(root / "ollama", "mine", write(root / "next.gguf", "s").read_bytes())
+    create(root / "ollama", "mine", one_letter(root / "next.gguf", "s").read_bytes())
     assert ask(fleet, "mine") == "s"
-    create(root / "ollama", "mine", write(root / "next.gguf", "t").read_bytes())
+    create(root / "ollama", "mine", one_letter(root / "next.gguf", "t").read_bytes())
     assert ask(fleet, "mine") == "t"
 
 
@@ -471,7 +461,7 @@ def test_a_chat_loses_turns_only_where_the_context_cannot_grow(fleet):
 
 
 def test_a_withheld_model_is_listed_and_runs_at_home_although_another_site_is_faster(root):
-    names, weights = {"own", *(f"more{number}" for number in range(60))}, write(root / "many" / "own.gguf", "i")
+    names, weights = {"own", *(f"more{number}" for number in range(60))}, one_letter(root / "many" / "own.gguf", "i")
     for name in names - {"own"}:  # more than gossip announces
         weights.with_stem(name).write_bytes((root / "pirates.gguf").read_bytes())
     own, fast = {"models": str(weights.parent), "withhold": ["own*"]}, SiteSpec("fast", (DEVICE,))

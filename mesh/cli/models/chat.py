@@ -15,12 +15,12 @@ import typer
 from mesh.cli.frame import Debug, Peer, note, printable
 from mesh.cli.interrupt import INTERRUPT
 from mesh.cli.models.chat_hold import ChatHold
-from mesh.cli.models.jobs import Timeout, note_cut, note_resolved, prompt_from
+from mesh.cli.models.jobs import note_cut, note_resolved, prompt_from
 from mesh.cli.models.modelfile import modelfile_options
 from mesh.cli.models.plan import ConstraintsOption, Model, Strategy
 from mesh.cli.models.timings import Timings, show_timings
 from mesh.cli.pauses import reporting_pauses
-from mesh.cli.progress import KEEP_ALIVE_S, drop, load_or_drop, load_or_leave, ring_of, submitting
+from mesh.cli.progress import KEEP_ALIVE_S, Timeout, drop, load_or_drop, load_or_leave, ring_of, submitting
 from mesh.errors import NO_CHAT_TEMPLATE, DeadlineExceeded, MeshError, ModelError, PlanError, RequestError
 from mesh.names.forms import is_path, last_part, repository_of
 from mesh.protocol.job_states import ENDED, JobState

@@ -16,8 +16,9 @@ from mesh.cli.models.modelfile import modelfile_options
 from mesh.cli.models.on_request import named_job
 from mesh.cli.models.plan import ConstraintsOption, Model, Strategy
 from mesh.cli.models.timings import Timings, show_timings
+from mesh.cli.models.updates import AcceptPause, Widen, end_with_its_updates, note_update, note_updated
 from mesh.cli.pauses import reporting_pauses
-from mesh.cli.progress import drop, load_or_drop, load_or_leave, ring_of, submitting
+from mesh.cli.progress import Timeout, drop, load_or_drop, load_or_leave, ring_of, submitting
 from mesh.errors import ConfigError, MeshError, RequestError
 from mesh.protocol.job_states import ENDED, JobState
 from topology.units import format_bytes
@@ -27,15 +28,6 @@ if TYPE_CHECKING:
     from mesh.protocol.options import Options, Prompt
     from mesh.protocol.values import Generation, JobStatus
 
-Timeout = Annotated[
-    float | None,
-    typer.Option(
-        "--timeout",
-        metavar="SECONDS",
-        min=0.001,
-        help="How long to wait until the job is ready [default: as long as it makes progress].",
-    ),
-]
 JobArgument = Annotated[str, typer.Argument(metavar="JOB", help="A job's id or name, or its model's name.")]
 
 #: How long `mesh submit` waits to learn the size of a job's spare copies.
@@ -54,7 +46,9 @@ def submit(
     users: Annotated[
         list[str] | None, typer.Option("--for", metavar="NAME", help="Only you and this user may use it; repeatable.")
     ] = None,
-    name: Annotated[str, typer.Option(metavar="NAME", help="Another name for it, for tools that insist on one.")] = "",
+    name: Annotated[str, typer.Option(metavar="NAME", help="Serve it under this name, or update what has it.")] = "",
+    accept_pause: AcceptPause = False,
+    widen: Widen = False,
     check_index: Annotated[
         str, typer.Option(metavar="INDEX", help="Refuse if the plan is not the one that `mesh plan` showed.")
     ] = "",
@@ -73,14 +67,25 @@ def submit(
     with Mesh(peer) as mesh:
         with submitting(model, kept=True):
             job = mesh.submit(
-                model, strategy, parse(constraint or []), share=share, users=users or [], name=name, index=check_index
+                model,
+                strategy,
+                parse(constraint or []),
+                share=share,
+                users=users or [],
+                name=name,
+                index=check_index,
+                accept_pause=accept_pause,
+                widen=widen,
             )
         if not json:
             note_resolved(model, job)
-        if job.shared:
+        if job.update is not None and job.update["action"] != "create":
+            note_update(job.update)
+        elif job.shared:
             note(f"already served as job {job.id}; --no-share begins another")
         if wait:
             load_or_leave(job, timeout_s)
+            note_updated(job)
         if json:
             print_json(job.last.to_dict())
             return
@@ -233,12 +238,11 @@ def cancel(job: JobArgument, *, peer: Peer = None, json: Json = False, debug: De
 
     Example: mesh cancel smollm2:135m
     """
-    from mesh.cli.members.administrator import Administrator
     from mesh.cli.named import job_named
     from mesh.client.blocking import Mesh
 
     with Mesh(peer) as mesh:
-        status = Administrator(mesh, "cancel").change(job_named(mesh, job), job, lambda found: found.cancel())
+        status = end_with_its_updates(mesh, job_named(mesh, job), job)
         if json:
             print_json(status.to_dict())
             return

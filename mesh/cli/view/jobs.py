@@ -32,7 +32,7 @@ Row = Mapping[str, str]
 def show_jobs(jobs: Iterable[JobStatus]) -> None:
     """Print the table of `mesh ps`."""
     listed = list(jobs)
-    has_names = any(job.names for job in listed)
+    has_names = any(job.names or job.revisions for job in listed)
     rows = [_job_row(job, has_names=has_names) for job in listed]
     if not rows:
         say("no jobs")
@@ -79,7 +79,7 @@ def _job_row(job: JobStatus, *, has_names: bool) -> Row:
         "job": job.id,
         "model": job.model,
         "state": ", ".join((activity(job) or job.condition, *_conditions(job))),
-        **({"name": ", ".join(job.names) or "-"} if has_names else {}),
+        **({"name": _names(job) or "-"} if has_names else {}),
         "owner": job.owner,
         "user": job.submitter or "-",
         "epoch": str(job.epoch),
@@ -87,6 +87,15 @@ def _job_row(job: JobStatus, *, has_names: bool) -> Row:
         "loaded": _loaded(job) if job.total_bytes else "-",
         "error": job.error,
     }
+
+
+def _names(job: JobStatus) -> str:
+    """A job's names, each with its revision as replies name it, and with its standing unless it is current."""
+    names = (
+        f"{each['name']}@{each['number']}" + ("" if each["standing"] == "current" else f" ({each['standing']})")
+        for each in job.revisions
+    )
+    return ", ".join(names) or ", ".join(job.names)
 
 
 def _note(job: JobStatus) -> str:

@@ -25,8 +25,8 @@ from mesh.protocol.documents import (
     ModelListing,
     RemovedModel,
     StageVerdict,
+    UpdatePreview,
 )
-from mesh.protocol.job_states import JobState
 from mesh.protocol.modelfile import Modelfile
 from mesh.protocol.options import Options, Prompt, generate_request
 from mesh.protocol.pooling import EmbedOptions, Inputs, in_order, renumbered, vector_of
@@ -80,6 +80,8 @@ async def submit(
     share: bool = True,
     users: Iterable[str] = (),
     name: str = "",
+    accept_pause: bool = False,
+    widen: bool = False,
     peer: str | None = None,
     token: str | None = None,
 ) -> Job:
@@ -97,7 +99,10 @@ async def submit(
         share: Whether an existing job may serve you. It must be at the same peer, open to you, and have the same
             model content, strategy and constraints. False starts a new job, which later submissions do not share.
         users: Other users who may send requests to the job, as for `Job.grant`.
-        name: A further name for the job, by which commands and HTTP clients can ask for it.
+        name: The name of a service, by which commands and HTTP clients can ask for it. If a service has the name, the
+            submission updates it. The handle then follows the name, and `Job.wait` waits for the update.
+        accept_pause: Whether to update a service even if only one of its revisions fits, so that requests wait.
+        widen: Whether an update may give more sites or users access than the service has now.
         peer: The `HOST:PORT` of the peer to submit to, as for `connect`.
         token: Your access token, as for `connect`.
 
@@ -108,7 +113,7 @@ async def submit(
         RequestError: An argument is malformed, such as an unknown strategy or constraint.
         ModelError: The model does not exist, or cannot be served.
         PlanError: No plan meets the constraints. The message says what is missing.
-        NotAllowed: You may not load this model.
+        NotAllowed: You may not load this model, or the name is that of another user's service.
         PeerUnreachable: No peer answers.
 
     Example:
@@ -119,7 +124,9 @@ async def submit(
         await job.cancel()
     """
     client = Mesh(peer, token=token)
-    return await client.submit(model, strategy, constraints, share=share, users=users, name=name)
+    return await client.submit(
+        model, strategy, constraints, share=share, users=users, name=name, accept_pause=accept_pause, widen=widen
+    )
 
 
 class Mesh(FailoverClient):
@@ -195,6 +202,8 @@ class Mesh(FailoverClient):
         name: str = "",
         index: str = "",
         foreground: bool = False,
+        accept_pause: bool = False,
+        widen: bool = False,
     ) -> Job:
         """Start a job that serves a model, as `mesh.submit` does.
 
@@ -204,10 +213,13 @@ class Mesh(FailoverClient):
             constraints: What the plan must meet, with the keys of `Constraints`.
             share: Whether an equal job that exists already may serve you. `Job.shared` tells whether one does.
             users: Other users who may send requests to the job, as for `Job.grant`.
-            name: A further name for the job, by which commands and HTTP clients can ask for it.
+            name: The name of a service to begin or to update, as for `mesh.submit`.
             index: The `Plan.index` of a plan that you have seen. The job is refused if it would get another plan.
             foreground: True promises that you call `Job.cancel` before your program exits: nothing does that for you.
-                A job that has only such submissions is not restored when the mesh restarts.
+                A job that has only such submissions is not restored when the mesh restarts. The handle stays
+                with its job.
+            accept_pause: Whether to update a service even if only one of its revisions fits, so that requests wait.
+            widen: Whether an update may give more sites or users access than the service has now.
 
         Returns:
             The job's handle. Call `Job.wait` to wait until the model is loaded.
@@ -218,12 +230,80 @@ class Mesh(FailoverClient):
             PlanError: No plan meets the constraints. The message says what is missing.
         """
         spec = job_spec(
-            model, strategy, constraints, share=share, users=users, name=name, index=index, foreground=foreground
+            model,
+            strategy,
+            constraints,
+            share=share,
+            users=users,
+            name=name,
+            index=index,
+            foreground=foreground,
+            accept_pause=accept_pause,
+            widen=widen,
         )
+        return await self._submit(spec)
+
+    async def _submit(self, spec: pb.JobSpec) -> Job:
         reply = await self._ask("Submit", self._identified(spec), "submit", PLAN_S)
         status = JobStatus.from_wire(reply)
         warn_of(status)
-        return Job(self, status, submitted=True, modelfile_json=reply.modelfile_json)
+        job = Job(
+            self,
+            status,
+            submitted=True,
+            modelfile_json=reply.modelfile_json,
+            name=spec.name,
+            follows=not spec.foreground,
+        )
+        job.update = cast(UpdatePreview, document_from(reply.update_json)) if reply.update_json else None
+        return job
+
+    async def preview(
+        self,
+        model: str | Path,
+        strategy: str = "auto",
+        constraints: Mapping[str, Any] | Constraints | None = None,
+        *,
+        name: str,
+        users: Iterable[str] = (),
+    ) -> UpdatePreview:
+        """Ask what a submission under a name would change, load, cost and pause. This changes nothing.
+
+        Args:
+            model: The model's name or path, as for `mesh.submit`.
+            strategy: "auto", "pipeline" or "tensor_parallelism".
+            constraints: What the plan must meet, with the keys of `Constraints`.
+            name: The name of the service.
+            users: Other users who may send requests to it.
+
+        Returns:
+            What `submit` would do now, if it accepted a pause and allowed the update to widen.
+
+        Raises:
+            MeshError: The submission would be refused, as for `mesh.submit`.
+        """
+        spec = job_spec(model, strategy, constraints, users=users, name=name)
+        return cast(UpdatePreview, await self._ask_document("Preview", spec, "preview", PLAN_S))
+
+    async def rollback(self, name: str, *, accept_pause: bool = False, widen: bool = False) -> Job:
+        """Update a service to the revision that it had before. The result gets a new number.
+
+        Args:
+            name: The name of the service.
+            accept_pause: As for `submit`.
+            widen: As for `submit`.
+
+        Returns:
+            A handle that follows the name. Call `Job.wait` to wait for the update.
+
+        Raises:
+            JobNotFound: No service has the name.
+            ModelError: The weights of that revision are gone.
+            MeshError: The update is refused, as for `mesh.submit`.
+        """
+        if not name:
+            raise RequestError("a rollback needs the name of a service")
+        return await self._submit(pb.JobSpec(name=name, rollback=True, accept_pause=accept_pause, widen=widen))
 
     async def jobs(self) -> list[JobStatus]:
         """List the jobs of the mesh.
@@ -237,7 +317,7 @@ class Mesh(FailoverClient):
         """Find a job that exists already.
 
         Args:
-            job: The job's id, one of its names, or the name of its model.
+            job: The job's id, the name of its model, or that of its service, which the handle then follows.
 
         Returns:
             The job's handle.
@@ -248,11 +328,12 @@ class Mesh(FailoverClient):
         """
         from mesh.client.job_names import is_name, one_of
 
-        if is_name(job):
+        name = job if is_name(job) else ""
+        if name:
             lookup = await self.lookup(job)
             if lookup.called:
                 job = one_of(job, lookup.called).id
-        return Job(self, await self._fetch_status(job))
+        return Job(self, await self._fetch_status(pb.JobRef(job=job)), name=name)
 
     async def lookup(self, name: str) -> Lookup:
         """Ask where an HTTP request for a name would go. This loads nothing.
@@ -415,10 +496,21 @@ class Job(Handle):
         status: A status of the job, such as one from `Mesh.jobs`.
         submitted: Whether the handle stands for one submission, which `cancel` withdraws.
         modelfile_json: The Modelfile of the submitted name, as the peer sent it.
+        name: The name of the job's service that the handle stands for.
+        follows: Whether the handle goes on to the later jobs of that service.
     """
 
-    def __init__(self, mesh: Mesh, status: JobStatus, *, submitted: bool = False, modelfile_json: str = "") -> None:
-        super().__init__(status, submitted=submitted, modelfile_json=modelfile_json)
+    def __init__(
+        self,
+        mesh: Mesh,
+        status: JobStatus,
+        *,
+        submitted: bool = False,
+        modelfile_json: str = "",
+        name: str = "",
+        follows: bool = True,
+    ) -> None:
+        super().__init__(status, submitted=submitted, modelfile_json=modelfile_json, name=name, follows=follows)
         #: The client that makes the handle's calls.
         self.mesh = mesh
 
@@ -441,8 +533,12 @@ class Job(Handle):
         Returns:
             The current status, which the handle also keeps as `last`.
         """
-        self._last = await self.mesh._fetch_status(self.id)
+        self._last = await self.mesh._fetch_status(self._reference)
         return self._last
+
+    async def _present_id(self) -> str:
+        """The id of the job that the handle stands for now."""
+        return (await self.refresh()).id if self._service else self.id
 
     async def watch(self, timeout_s: float = WAIT_S) -> AsyncGenerator[JobStatus]:
         """Follow the job until it ends.
@@ -456,13 +552,13 @@ class Job(Handle):
         Raises:
             DeadlineExceeded: The job has not ended after `timeout_s`.
         """
-        async with aclosing(self.mesh._watch(self.id, timeout_s)) as statuses:
+        async with aclosing(self.mesh._watch(self._reference, timeout_s)) as statuses:
             async for status in statuses:
                 self._last = status
                 yield status
 
     async def wait(self, timeout_s: float | None = None) -> Self:
-        """Wait until the job is ready.
+        """Wait until the job is ready, and until the update that its submission has begun is complete.
 
         Args:
             timeout_s: The longest wait, in seconds. None waits until ten minutes have brought no progress.
@@ -473,7 +569,7 @@ class Job(Handle):
         Raises:
             DeadlineExceeded: The time is over. The job goes on loading.
             JobCancelled: The job was cancelled.
-            MeshError: The job has failed. You get its own error, such as a `ModelError` or a `WorkerError`.
+            MeshError: The job or the update has failed. You get its own error, such as a `ModelError`.
         """
         async for _ in self.until_ready(timeout_s):
             pass
@@ -501,10 +597,9 @@ class Job(Handle):
             try:
                 async with aclosing(self.watch(watch_s)) as statuses:
                     async for status in statuses:
-                        if status.failure is not None:
-                            raise status.failure
+                        is_ready = self._is_ready()
                         yield status
-                        if status.state == JobState.READY:
+                        if is_ready:
                             return
             except DeadlineExceeded as error:
                 if timeout_s is None and self._has_progressed_since(status_before):
@@ -579,7 +674,7 @@ class Job(Handle):
         from mesh.client.aio.batch import Batch  # late, because the blocking client starts without trio
 
         def request_for(prompt: Prompt) -> pb.GenerateRequest:
-            return prompt_request(self.id, prompt, options, "give `generate_many` one flat list")
+            return self._for_service(prompt_request(self.id, prompt, options, "give `generate_many` one flat list"))
 
         async with aclosing(outcomes(Batch(self.mesh, idle_timeout_s), prompts, request_for, bar)) as results:
             async for result in results:
@@ -617,7 +712,7 @@ class Job(Handle):
                     print(chunk.text, end="", flush=True)
         """
         request = prompt_request(self.id, prompt, {"modelfile": self.modelfile, **options}, "use `job.generate_many`")
-        return Stream(self.mesh, request, idle_timeout_s)
+        return Stream(self.mesh, self._for_service(request), idle_timeout_s)
 
     async def tokenize(self, prompt: Prompt) -> list[int]:
         """Tokenise a prompt as `generate` would.
@@ -633,7 +728,7 @@ class Job(Handle):
             NotAllowed: You may not use the job.
         """
         request = prompt_request(self.id, prompt, {"modelfile": self.modelfile}, "call `job.tokenize` for each")
-        reply = await self.mesh._ask("Tokenize", request, "tokenize", PLAN_S)
+        reply = await self.mesh._ask("Tokenize", self._for_service(request), "tokenize", PLAN_S)
         return list(reply.token_ids)
 
     async def embed(
@@ -682,11 +777,14 @@ class Job(Handle):
     async def _pool(self, parts: Mapping[int, pb.GenerateRequest], idle_timeout_s: float) -> list[list[float]]:
         """Send the requests of `pooling_parts`, and return their vectors in the order of the inputs."""
         if len(parts) == 1:
-            async with Stream(self.mesh, parts[0], idle_timeout_s) as stream:
+            async with Stream(self.mesh, self._for_service(parts[0]), idle_timeout_s) as stream:
                 await stream.result()
                 return [vector_of(output) for output in in_order(stream._collected.outputs, parts[0])]
         from mesh.client.aio.batch import Batch  # late, because the blocking client starts without trio
 
+        job = await self._present_id()  # the vectors of two revisions cannot be compared
+        for part in parts.values():
+            part.job = job
         total = sum(len(part.inputs.items) for part in parts.values())
         batch, bar = Batch(self.mesh, idle_timeout_s, PARTS_AT_ONCE), ProgressBar("inputs", total, total / len(parts))
         vectors: list[list[float]] = []
@@ -707,7 +805,7 @@ class Job(Handle):
             NotAllowed: You may not use the job.
             RequestError: The job is not ready.
         """
-        reply = await self.mesh._ask_owner("Verify", pb.JobRef(job=self.id), "verify", VERIFY_S)
+        reply = await self.mesh._ask_owner("Verify", pb.JobRef(job=await self._present_id()), "verify", VERIFY_S)
         return list(document_from(reply.json)["stages"])
 
     async def grant(self, *users: str) -> None:
@@ -719,7 +817,7 @@ class Job(Handle):
         Raises:
             NotAllowed: The job is another user's.
         """
-        request = pb.GrantRequest(job=self.id, users=users)
+        request = pb.GrantRequest(job=await self._present_id(), users=users)
         self._last = JobStatus.from_wire(await self.mesh._ask_owner("Grant", request, "grant"))
 
     async def cancel(self, *, unless_shared: bool | None = None, keep_alive_s: float = 0.0) -> None:
@@ -735,6 +833,8 @@ class Job(Handle):
         Raises:
             NotAllowed: The job is another user's.
         """
+        if not (self._withdrawn or self._unanswered_cancel):
+            await self._present_id()
         request = self._cancel_request(unless_shared, keep_alive_s)
         if request is None:
             return

@@ -81,7 +81,7 @@ class FailoverClient(ClientBase):
         except NotAllowed:
             if not has_token(self._token):
                 raise
-            job_status = await self._fetch_status(request.job)
+            job_status = await self._fetch_status(pb.JobRef(job=request.job))
             mesh_status = await self._ask_document("Status", pb.StatusRequest(), "status")
             owner = self._dial_owner(job_status.owner, mesh_status)
             if owner is not None:
@@ -107,27 +107,29 @@ class FailoverClient(ClientBase):
         reply = await self._ask("Jobs", pb.JobsRequest(), "jobs")
         return [JobStatus.from_wire(job) for job in reply.jobs]
 
-    async def _fetch_status(self, job: str) -> JobStatus:
+    async def _fetch_status(self, request: pb.JobRef) -> JobStatus:
         """Return a job's current status, which is the first message of a watch."""
-        async with aclosing(self._watch(job, JOB_S, per_attempt=True)) as statuses:
+        async with aclosing(self._watch(request, JOB_S, per_attempt=True)) as statuses:
             async for status in statuses:
                 return status
-        raise watch_ended(job, self.address)
+        raise watch_ended(request.job, self.address)
 
-    async def _watch(self, job: str, deadline_s: float, *, per_attempt: bool = False) -> AsyncGenerator[JobStatus]:
+    async def _watch(
+        self, request: pb.JobRef, deadline_s: float, *, per_attempt: bool = False
+    ) -> AsyncGenerator[JobStatus]:
         """Yield a job's current status and then every change, from whichever peer answers.
 
         `deadline_s` is for the whole watch, or with `per_attempt` the time that each peer has, as for `_ask`.
         """
-        first_connection = self._connection
-        candidates = self._candidates(pb.JobRef(job=job))
+        first_connection, job = self._connection, request.job
+        candidates = self._candidates(request)
         until = runtime.now() + deadline_s
         while True:
             left_s = None if per_attempt else until - runtime.now()
             if left_s is not None and left_s <= 0 < deadline_s:
                 raise silent(self.address, f"the state of job {job}", deadline_s)
             try:
-                async with aclosing(self._watch_at_peer(job, left_s, deadline_s, candidates.pings)) as statuses:
+                async with aclosing(self._watch_at_peer(request, left_s, deadline_s, candidates.pings)) as statuses:
                     async for status in statuses:
                         candidates.end_failover()
                         yield status
@@ -141,14 +143,13 @@ class FailoverClient(ClientBase):
                 yield status
 
     async def _watch_at_peer(
-        self, job: str, left_s: float | None, deadline_s: float, pings: Pings
+        self, request: pb.JobRef, left_s: float | None, deadline_s: float, pings: Pings
     ) -> AsyncGenerator[JobStatus]:
         """Yield a job's statuses from the current peer for `left_s`, or if that is None for as long as a call may take.
 
         An error names the caller's `deadline_s`.
         """
-        connection = self._connection
-        request = pb.JobRef(job=job)
+        connection, job = self._connection, request.job
         has_begun = False
         await runtime.meet(connection)
         timeout_s = connection.timeout_s(request, deadline_s) if left_s is None else left_s

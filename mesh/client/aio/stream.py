@@ -143,6 +143,7 @@ class Stream(AsyncIterator[Chunk]):
                 await self._send(await self._next_connection(error))
             else:
                 if event is not None:
+                    self._request.job = event.job or self._request.job  # a service's, at which the answer resumes
                     self._mesh._note_event(event, self._candidates, self._connection)
                 return event
         return None

@@ -140,6 +140,7 @@ class Stream(Iterator[Chunk]):
                 self._send(self._next_connection(error))
             else:
                 if event is not None:
+                    self._request.job = event.job or self._request.job  # a service's, at which the answer resumes
                     self._mesh._note_event(event, self._candidates, self._connection)
                 return event
         return None

@@ -6,7 +6,7 @@ Names, regions and errors come from other sites. They are sent as strings, which
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -16,10 +16,12 @@ from mesh.config.values import location
 from mesh.daemon.dashboard.failures import FAILURES, read_failures
 from mesh.daemon.dashboard.journal import Journal, Seen
 from mesh.daemon.jobs.published import Elsewhere, PublishedJob
+from mesh.daemon.jobs.revisions import PublishedRevision
 from mesh.daemon.network.presence import devices_of, idle_workers
 from mesh.daemon.network.site_entries import as_mapping
 from mesh.daemon.owner import figures
 from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.updates.carriers import services_of
 from mesh.daemon.services.any_job import status_from_gossip
 from mesh.protocol.job_states import MOVING, WAITING, JobState
 from mesh.protocol.site_states import SiteState
@@ -122,6 +124,7 @@ class Documents:
                 "job": job.id,
                 "model": job.model_name,
                 "names": job.names,
+                **_revision(job.revisions),
                 "state": job.state,
                 "condition": job.observed.condition(job.condition),
                 "owner": job.owner,
@@ -172,22 +175,27 @@ class Documents:
         """Record the changes of all known jobs in the journal."""
         seen = {job.id: _seen(job) for job in (coordinator.job for coordinator in self._registry)}
         for job, (owner, entry) in self._remote_entries().items():
-            name, observed = _name(entry.names, entry.model), entry.seen(owner, self._lost_at())
+            name, observed = _name(entry.names, entry.revisions, entry.model), entry.seen(owner, self._lost_at())
             seen[job] = Seen(name, entry.state, entry.epoch, entry.error, None, entry.condition, observed.shortfalls)
         self.journal.jobs(seen)
+        self.journal.services(services_of(self._registry, self._elsewhere()))
 
 
 def _seen(job: OwnedJob) -> Seen:
     log = job.recovery_log
     details = {str(JobState.RECOVERING): log.last_loss, MOVING: job.shown_log.cause, WAITING: job.waiting}
     detail = str(job.error or "") if job.ended else details.get(job.condition, "")
-    name = _name(job.names, job.model_name)
+    name = _name(job.names, job.revisions, job.model_name)
     return Seen(name, job.state, job.counter, detail, log.finished, job.condition, job.observed.shortfalls)
 
 
-def _name(names: Iterable[str], model: str) -> str:
-    """A job's display name: its first chosen name, or else its model."""
-    return next(iter(names), "") or model
+def _name(names: Iterable[str], revisions: Iterable[PublishedRevision], model: str) -> str:
+    """A job's display name: its first chosen name, or the revision that does not have its name, or else its model."""
+    return next(iter(names), "") or next((each.system_fingerprint for each in revisions), model)
+
+
+def _revision(revisions: Sequence[PublishedRevision]) -> dict[str, object]:
+    return {"service": revisions[0].name, "revision": revisions[0].number} if revisions else {}
 
 
 def _remote_job(
@@ -200,6 +208,7 @@ def _remote_job(
         "job": job,
         "model": entry.model,
         "names": list(entry.names),
+        **_revision(entry.revisions),
         "state": entry.state,
         "condition": status.condition,
         "owner": owner,

@@ -6,6 +6,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
+from mesh.daemon.jobs.revisions import PublishedRevision, Services, Standing
 from mesh.daemon.owner.recovery import Recovery
 from mesh.protocol.job_states import DEGRADED, ENDED, WAITING, JobState
 from mesh.protocol.observed import Shortfall
@@ -23,7 +24,7 @@ MEMBER_TEXTS = {
     "restarted": "was started again",
 }
 #: Events that somebody should look at.
-_GRAVE = {"dead", "suspect", JobState.FAILED, JobState.RECOVERING, WAITING, DEGRADED}
+_GRAVE = {"dead", "suspect", JobState.FAILED, JobState.RECOVERING, WAITING, DEGRADED, "outranked"}
 
 
 class Seen(NamedTuple):
@@ -55,6 +56,22 @@ class Journal:
         self._broke_s: dict[str, float] = {}
         #: By job: the causes of the shortfalls that it had when it was last ready.
         self._lacked: dict[str, list[str]] = {}
+        #: By name: the last current revision.
+        self._revisions: dict[str, PublishedRevision] = {}
+
+    def services(self, services: Services) -> None:
+        """Record which revisions have come to serve since the last call, and which have lost against a rival."""
+        for job, revision, _ in services.holders:
+            former = self._revisions.get(revision.name)
+            if revision.standing is not Standing.CURRENT or (former and former.id == revision.id):
+                continue
+            self._revisions[revision.name] = revision
+            if former is not None and former.has_lost_to(revision):
+                lost = f"revision {former.number}{_origin(former)} has lost to revision {revision.number}"
+                self._note("outranked", revision.name, f"{lost}{_origin(revision)}, which did not know of it", job)
+            elif revision.number > 1:
+                self._note("revised", revision.name, f"serves revision {revision.number}", job)
+        self._revisions = {name: each for name, each in self._revisions.items() if services.of(name)}
 
     def member(self, kind: str, site: str) -> None:
         """Record a gossip event about a site. Events that are not about membership are ignored."""
@@ -104,3 +121,7 @@ class Journal:
             event["recovery"] = recovery
         self.events.append({**event, "job": job} if job else event)
         self._tell(self.events[-1])
+
+
+def _origin(revision: PublishedRevision) -> str:
+    return f" of {revision.site}" if revision.site else ""

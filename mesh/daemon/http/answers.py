@@ -6,7 +6,7 @@ import math
 import secrets
 from dataclasses import dataclass, field
 from itertools import batched
-from typing import Any
+from typing import Any, Protocol
 
 from mesh.daemon.http.choice import ChoiceState, Piece
 from mesh.daemon.http.errors import described
@@ -32,6 +32,7 @@ class OpenAIResponse:
     created_s: int
     choices: list[ChoiceState]
     answers: int = 1
+    revision: str = field(default="", kw_only=True)
     id: str = field(default_factory=lambda: secrets.token_hex(12))
     #: See `ParsedBody`.
     tool_types: dict[str, str] = field(default_factory=dict)
@@ -158,7 +159,19 @@ class OpenAIResponse:
 
     def _head(self, kind: str) -> dict[str, Any]:
         kind = kind if self.chat else "text_completion"
-        return {"id": self.completion_id, "object": kind, "created": self.created_s, "model": self.model}
+        return {"id": self.completion_id, "object": kind, "created": self.created_s, **answered_by(self)}
+
+
+class _Answer(Protocol):
+    @property
+    def model(self) -> str: ...
+    @property
+    def revision(self) -> str: ...
+
+
+def answered_by(answer: _Answer) -> dict[str, str]:
+    """The fields that say what has answered. Only OpenAI's chats define one for a revision, so all APIs get that."""
+    return {"model": answer.model, **({"system_fingerprint": answer.revision} if answer.revision else {})}
 
 
 def chat_logprobs(choice: ChoiceState) -> list[dict[str, Any]]:

@@ -10,6 +10,7 @@ from typing import Any
 from starlette.responses import JSONResponse, Response
 from starlette.routing import BaseRoute, Route
 
+from mesh.daemon.http.answers import answered_by
 from mesh.daemon.http.choice import ChoiceState, Piece
 from mesh.daemon.http.endpoints import ApiHandlers, keep_alive_as
 from mesh.daemon.http.errors import message_of, overflows, status_of
@@ -69,6 +70,7 @@ class AnthropicMessage:
     """A response in Anthropic's format: one message of content blocks. Implements `endpoints.ApiResponse`."""
 
     model: str
+    revision: str = field(default="", kw_only=True)
     choices: list[ChoiceState]
     id: str
     #: The types of the blocks streamed so far. `_open` says whether the last one is unfinished.
@@ -149,7 +151,7 @@ class AnthropicMessage:
         return {"type": f"content_block_{name}", "index": len(self._blocks) - 1, **content}
 
     def _message(self) -> Event:
-        head = {"id": self.id, "type": "message", "role": "assistant", "model": self.model}
+        head = {"id": self.id, "type": "message", "role": "assistant", **answered_by(self)}
         return {**head, "content": [], "stop_reason": None, "stop_sequence": None, "usage": self._usage()}
 
     def _ending(self) -> dict[str, str | None]:

@@ -25,7 +25,17 @@ from mesh.errors import UNLOADED, JobCancelled, MeshError, NotAllowed, PlanError
 from mesh.models.text.reasoning import ReasoningParser
 from mesh.names.entries import JobLocation
 from mesh.names.reference import parse
-from mesh.names.rules import ModelIndex, Route, adapter_called, choose, is_called, live, preferred, served_names
+from mesh.names.rules import (
+    ModelIndex,
+    Route,
+    adapter_called,
+    choose,
+    is_called,
+    live,
+    preferred,
+    served_names,
+    service_called,
+)
 from mesh.protocol.modelfile import Modelfile
 from mesh.protocol.pooling import in_order
 from mesh.sampling import SamplingParams
@@ -94,6 +104,8 @@ class ApiResponse(Protocol):
     """The response to one request in the format of one API, whole or as events. `index` is the index of a choice."""
 
     model: str
+    #: The revision that answers, if a service does.
+    revision: str
     choices: list[ChoiceState]
 
     @property
@@ -118,6 +130,12 @@ class RoutedRequest(NamedTuple):
     def model(self) -> str:
         """The model's name for the response."""
         return self.body["model"] or self.job.names[-1]
+
+    @property
+    def revision(self) -> str:
+        """How the response names the revision of its job; empty if the job serves no service."""
+        service = service_called(self.job, self.model) or next(iter(self.job.services), None)
+        return "" if service is None else service.system_fingerprint
 
 
 class _Envelope(msgspec.Struct):
@@ -218,6 +236,8 @@ class ApiHandlers:
         requests = [mesh_pb2.GenerateRequest.FromString(request) for request in body["requests"]]
         for request in requests:
             request.job = job.job
+            if service := service_called(job, body["model"]):
+                request.service, request.is_routed = service.service, True
             if adapter and not (params := SamplingParams.unpack(request.sampling)).lora:
                 request.sampling = replace(params, lora={adapter: 1.0}).pack()
         for name in body["ignored"]:
@@ -311,7 +331,8 @@ class ApiHandlers:
         chat, tools = requests[0].HasField("chat"), body["tools"]
         echoes = await self._echoes(call, requests) if body["echo"] else [""] * len(requests)
         single = requests[0].text_options.single_call
-        response.model, call.record.completion = routed.model, response.completion_id
+        response.model, response.revision = routed.model, routed.revision
+        call.record.completion = response.completion_id
         response.choices = [
             ChoiceState(
                 ToolCalls(tools) if tools else None, ReasoningParser() if chat else None, text=echo, single_call=single
@@ -324,6 +345,7 @@ class ApiHandlers:
             return None
 
         async def collect(index: int, event: mesh_pb2.GenerateEvent) -> None:
+            response.revision = event.revision or response.revision
             response.choices[index].add(event)
 
         await self._generate(routed, call, collect)
@@ -345,7 +367,7 @@ class ApiHandlers:
             return "".join(framing.event(document, event_id) for document in documents if (event_id := ids.next(index)))
 
         async def on_event(index: int, event: mesh_pb2.GenerateEvent) -> None:
-            choice = response.choices[index]
+            choice, response.revision = response.choices[index], event.revision or response.revision
             new = choice.add(event)
             # In one piece, because a keep-alive in between would be ahead of the remaining events.
             text = ""

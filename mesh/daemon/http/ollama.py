@@ -7,7 +7,7 @@ import secrets
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
 from hashlib import sha256
@@ -18,7 +18,7 @@ from pydantic_core import to_json
 from starlette.responses import JSONResponse, Response
 from starlette.routing import BaseRoute, Route
 
-from mesh.daemon.http.answers import chat_logprobs
+from mesh.daemon.http.answers import answered_by, chat_logprobs
 from mesh.daemon.http.choice import ChoiceState, Piece
 from mesh.daemon.http.endpoints import (
     ApiHandlers,
@@ -126,7 +126,7 @@ class Ollama(ApiHandlers):
             await self._load_context(routed, call)
         vectors, tokens = await self._pool(routed, call, lambda output: to_json(vector_of(output)))
         counts = {"total_duration": int((trio.current_time() - began_s) * 1e9), "load_duration": 0}
-        return with_list({"model": routed.model, **counts, "prompt_eval_count": tokens}, "embeddings", vectors)
+        return with_list({**answered_by(routed), **counts, "prompt_eval_count": tokens}, "embeddings", vectors)
 
     async def embedding(self, call: AuthenticatedRequest) -> Response:
         """The older route: one embedding, as the model gives it."""
@@ -303,6 +303,7 @@ class OllamaReply:
     """A response in Ollama's format to a chat or a prompt, with one choice. Implements `endpoints.ApiResponse`."""
 
     model: str
+    revision: str = field(default="", kw_only=True)
     chat: bool
     choices: list[ChoiceState]
     #: Ollama's responses have no id.
@@ -340,7 +341,7 @@ class OllamaReply:
             {"message": {"role": "assistant", "content": text, **more}} if self.chat else {"response": text, **more}
         )
         logprobs = {"logprobs": chat_logprobs(self.choices[0])} if self.choices[0].logprobs else {}
-        return {"model": self.model, "created_at": datetime.now(UTC).isoformat(), **fields, **logprobs, "done": False}
+        return {**answered_by(self), "created_at": datetime.now(UTC).isoformat(), **fields, **logprobs, "done": False}
 
     def _called(self, call: ToolCall) -> dict[str, Any]:
         index = next(index for index, each in enumerate(self.choices[0].calls) if each is call)

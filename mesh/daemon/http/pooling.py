@@ -10,6 +10,7 @@ from pydantic_core import to_json
 from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
+from mesh.daemon.http.answers import answered_by
 from mesh.daemon.http.endpoints import ApiHandlers
 from mesh.daemon.http.middleware import AuthenticatedRequest, AuthMiddleware
 from mesh.protocol.pooling import vector_of
@@ -36,7 +37,7 @@ class PoolingApi(ApiHandlers):
 
         entries, tokens = await self._pool(routed, call, entry)
         usage = {"prompt_tokens": tokens, "total_tokens": tokens}
-        return with_list({"object": "list", "model": routed.model, "usage": usage}, "data", entries)
+        return with_list({"object": "list", **answered_by(routed), "usage": usage}, "data", entries)
 
     async def rerank(self, call: AuthenticatedRequest) -> Response:
         """The documents by their relevance to a query, the most relevant first."""
@@ -50,7 +51,7 @@ class PoolingApi(ApiHandlers):
             return to_json({"index": index, "relevance_score": scores[index], **document})
 
         usage = {"prompt_tokens": tokens, "total_tokens": tokens}
-        head = {"id": f"rerank-{secrets.token_hex(12)}", "model": routed.model, "usage": usage}
+        head = {"id": f"rerank-{secrets.token_hex(12)}", **answered_by(routed), "usage": usage}
         return with_list(head, "results", list(map(result, ranked)))
 
 

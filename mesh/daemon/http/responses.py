@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Any
 
-from mesh.daemon.http.answers import OPENAI_STREAM, chat_logprobs
+from mesh.daemon.http.answers import OPENAI_STREAM, answered_by, chat_logprobs
 from mesh.daemon.http.choice import ChoiceState, Piece
 from mesh.daemon.http.errors import described
 from mesh.daemon.http.events import Event, Framing
@@ -34,6 +34,7 @@ class ItemResponse:
     """A response in the format of `/v1/responses`, with one choice. Implements `endpoints.ApiResponse`."""
 
     model: str
+    revision: str = field(default="", kw_only=True)
     created_s: int
     choices: list[ChoiceState]
     id: str = field(default_factory=lambda: f"resp_{secrets.token_hex(12)}")
@@ -191,7 +192,7 @@ class ItemResponse:
             "status": status,
             "error": None,
             "incomplete_details": None,
-            "model": self.model,
+            **answered_by(self),
             "output": list(self._output),
             "parallel_tool_calls": not self.choices[0].single_call,
             "tool_choice": "auto",

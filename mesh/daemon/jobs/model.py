@@ -74,6 +74,11 @@ class ModelInfo:
         return replace(self, companions=(*self.companions, *files))
 
     @property
+    def contents(self) -> tuple[str, ...]:
+        """Its `content`, and that of each of its adapters."""
+        return self.content, *(adapter.content for adapter in self.spec.adapters)
+
+    @property
     def all_companions(self) -> tuple[ModelFile, ...]:
         """Its `companions`, and the file of its draft model."""
         return self.accompanied_by(self.draft).companions

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Annotated, Any, Final, NamedTuple
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, to_builtins
 from msgspec.structs import astuple
 
 from mesh.common.codec import Natural
+from mesh.daemon.jobs.revisions import MAX_NAMES, PublishedRevision
 from mesh.protocol.observed import Observed
 from topology.constraints import PRIORITIES
 from topology.plan import FallbackMemory
@@ -58,6 +59,7 @@ class PublishedJob(Struct, rename={"granted": "for"}):
     successors: tuple[str, ...] = ()
     appointments: tuple[bytes, ...] = ()
     names: tuple[str, ...] = ()
+    revisions: Annotated[tuple[PublishedRevision, ...], Meta(max_length=MAX_NAMES)] = ()
     #: The marks of its idempotency keys.
     asked: tuple[str, ...] = ()
     workload: str = ""
@@ -107,6 +109,8 @@ class PublishedJob(Struct, rename={"granted": "for"}):
         """The fields that differ from their defaults, and those named in `always`."""
         fields = zip(self.__struct_encode_fields__, astuple(self), _DEFAULTS, strict=True)
         entry = {key: value for key, value, default in fields if value != default or key in always}
+        if self.revisions:
+            entry["revisions"] = to_builtins(self.revisions)
         return entry | ({"observed": self.observed.to_dict()} if "observed" in entry else {})
 
 

@@ -18,8 +18,9 @@ Terms:
 Rules:
 
 1. Stop and grant. Only the submitter and administrators may end a job or a training, grant it, publish its result or
-   raise a request's priority, because these affect all its users. In the same way a request, a task, a published name
-   and a training's checkpoint belong to their user and to administrators.
+   raise a request's priority, because these affect all its users. Whoever may end a service's job may update the
+   service, which keeps its submitter. In the same way a request, a task, a published name and a training's checkpoint
+   belong to their user and to administrators.
 2. Use. The submitter, administrators and the users whom a submission or a grant names may use a job. While the cluster
    is open, all accounts may also use a job that an account has submitted without naming anybody. A later grant takes
    nobody's access away. A model that a request has loaded is for all who could have loaded it at that peer, until a
@@ -50,7 +51,7 @@ against sam's quota (rule 6).
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 
@@ -115,6 +116,11 @@ class User:
         """Whether the call may have a task's object sent to an address that it names."""
         return self.administrator or bool(self.through)
 
+    @property
+    def is_forwarded_token(self) -> bool:
+        """Whether another site has passed the call on for the holder of a token, and not for its own account."""
+        return bool(self.through) and not self.name.startswith(LOCAL)
+
     def administers(self, site: str) -> bool:
         """Whether the user is an administrator at a site that stores its work. An account is one only at its own."""
         return self.administrator and (self.name == LOCAL + site or not self.name.startswith(LOCAL))
@@ -172,7 +178,7 @@ class Rights:
         return user.acts_for(self.submitter)
 
     @property
-    def _follows_policy(self) -> bool:
+    def follows_policy(self) -> bool:
         """Whether the cluster's policy decides if members may use the job: an account's job without `--for`."""
         return MEMBERS_IF_OPEN in self.granted or (self.submitter.startswith(LOCAL) and not self.granted)
 
@@ -183,7 +189,7 @@ class Rights:
 
     def is_for_members(self, *, is_open: bool) -> bool:
         """Whether the accounts of all sites may use the job. `is_open` is the cluster's policy."""
-        return MEMBERS in self.granted or (is_open and self._follows_policy)
+        return MEMBERS in self.granted or (is_open and self.follows_policy)
 
     @property
     def published(self) -> list[str]:
@@ -238,7 +244,7 @@ class Rights:
             return is_for_members or not user.name.startswith(LOCAL)
         wanted = _audience(user.name, *others)
         present = _audience(self.submitter, *self.granted)
-        names_users = MEMBERS in self.granted or (bool(self.granted) and not self._follows_policy)
+        names_users = MEMBERS in self.granted or (bool(self.granted) and not self.follows_policy)
         if names_users:
             return present == wanted
         if is_for_members:
@@ -251,7 +257,7 @@ class Rights:
         The users that a submission names replace the cluster's policy. A grant that `is_later` adds to it.
         """
         named = set(users)
-        if named and is_later and self._follows_policy:
+        if named and is_later and self.follows_policy:
             named.add(MEMBERS_IF_OPEN)  # a grant takes nobody's access away
         for name in named:
             if name not in (MEMBERS, MEMBERS_IF_OPEN) and not NAME.fullmatch(name.removeprefix(LOCAL)):
@@ -268,6 +274,11 @@ class Rights:
         self.grant(others)
         self.is_on_request = self.is_on_request and not others
         self.submissions[user.name] += 1
+
+    def forget(self, submissions: Mapping[str, int]) -> None:
+        """Drop so many submissions of each user, because an update has taken their place."""
+        self.submissions -= Counter(submissions)
+        self.foreground &= self.submissions
 
     def decides_keep_alive(self, user: User) -> bool:
         """Whether the user, in withdrawing, may change how long the job stays. One who has only joined it may not."""
@@ -299,6 +310,6 @@ def _audience(*names: str) -> set[str]:
 
 def _forwarding_hint(user: User) -> str:
     """An error message's suffix that tells administrators to call the job's own peer; empty if the call was direct."""
-    if not user.through or user.name.startswith(LOCAL):
+    if not user.is_forwarded_token:
         return ""
     return f"; an administrator has to ask the job's own peer, not {user.through}"

@@ -240,12 +240,27 @@ class Coordinator(Workload):
         job = self.job
         if job.ended or not job.is_protected:
             super().unload()
-        elif not job.is_unloaded:
+        else:
+            self.suspend()
+
+    def suspend(self) -> None:
+        """End the job's workers. It loads again for its next request."""
+        job = self.job
+        if not job.is_unloaded:
             logger.info("job %s is unloaded until its next request", job.id)
             job.is_unloaded, job.is_reloading = True, False
             if not job.ownership.dormant:
                 self.rings.unload()
             self._changed()
+
+    def restart(self) -> None:
+        """End the job's workers, and plan it again, because its constraints no longer allow what they hold."""
+        was_unloaded = self.job.is_unloaded
+        for runner in self.rings:
+            runner.ring.home, runner.planning.fallbacks_for = None, ""
+        self.suspend()
+        if not was_unloaded:
+            self.job.reload()
 
     def take_over(self, owner: str, quiet_s: float) -> None:
         """Prepare to continue the job of the lost site `owner`, which was last heard `quiet_s` ago."""
@@ -254,7 +269,8 @@ class Coordinator(Workload):
     @property
     def may_be_shared(self) -> bool:
         """Whether a later submission of the same model may reuse this job instead of starting its own."""
-        return not (self.job.alone or self.job.is_outdated or self.job.ended or self.cancelled)
+        job = self.job
+        return not (job.alone or job.is_outdated or job.is_on_trial or job.is_replaced or job.ended or self.cancelled)
 
     def hand_over(self) -> None:
         """Stop coordinating the job, and leave its workers and requests to the next owner."""

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass, field
 
 import trio
+from msgspec.structs import replace
 
 from mesh.daemon.jobs.memory import LOWEST, Claimant, Purpose
 from mesh.daemon.jobs.progress import JobProgress
 from mesh.daemon.jobs.published import RingAddress
-from mesh.daemon.jobs.rights import Rights
+from mesh.daemon.jobs.revisions import MAX_NAMES, NAME_CHARACTERS, Revision, Standing
+from mesh.daemon.jobs.rights import Rights, User
 from mesh.daemon.owner.observing import Hosts, observe
 from mesh.daemon.owner.recovery import RecoveryLog
 from mesh.daemon.owner.ring_state import RingSet, RingState
@@ -19,6 +22,7 @@ from mesh.daemon.owner.state.recent_requests import RecentRequests
 from mesh.daemon.owner.state.successors import Successors
 from mesh.errors import UNLOADED, RequestError
 from mesh.names.fingerprint import UNKNOWN, Fingerprint
+from mesh.names.forms import name_key
 from mesh.names.reference import ModelRef
 from mesh.protocol.job_states import ASLEEP, ENDED, WAITING, JobState
 from mesh.protocol.observed import Observed
@@ -30,12 +34,11 @@ from topology.placement import is_confined, is_protective
 from topology.plan import Plan
 from topology.search.drafted import billions
 
-#: Length and number of a job's names: gossip publishes them.
-NAME_CHARACTERS, MAX_NAMES = 64, 4
 #: The longest time for which a job that nobody holds may stay without requests.
 MAX_KEEP_ALIVE_S = 1e6
 #: How many idempotency keys of a job are remembered: a client retries within seconds.
 MAX_IDEMPOTENCY_KEYS = 4
+_TRIAL = "its trial request"
 
 
 @dataclass(eq=False)
@@ -54,6 +57,8 @@ class OwnedJob(RingSet):
     alone: bool = False
     #: The job's aliases, beside its model's name.
     names: list[str] = field(default_factory=list)
+    #: One for each service that it serves, is to serve or has served. Change them with `set_revision`.
+    revisions: tuple[Revision, ...] = ()
     rights: Rights = field(default_factory=Rights)
     #: Once no submission holds the job, it ends after so many seconds without requests. With 0 it ends at once.
     keep_alive_s: float = 0.0
@@ -156,7 +161,24 @@ class OwnedJob(RingSet):
         A job that a request starts would lack that protection. So where another job ends, as when it is idle or
         evicted, this one is only unloaded. If it fails, no request loads its model (`mesh.names.rules`).
         """
-        return not (self.workload or self.withdrawn) and self.asks_protection
+        has_failed_trial = self.is_on_trial and self.ended  # the revision before it serves on
+        return not (self.workload or self.withdrawn or has_failed_trial) and self.asks_protection
+
+    @property
+    def is_on_trial(self) -> bool:
+        """Whether an update has begun the job, and it has yet to answer a trial request."""
+        return any(each.is_on_trial for each in self.revisions)
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether updates have taken all its submissions, so that it only finishes its answers."""
+        is_unwanted = not (self.names or self.rights.submissions.total() or self.keep_alive_s)
+        return is_unwanted and any(each.standing is Standing.REPLACED for each in self.revisions)
+
+    @property
+    def label(self) -> str:
+        """What metrics call it: the name of its service, or else that of its model."""
+        return self.revisions[0].name if self.revisions else self.model_name
 
     @property
     def has_failed_protected(self) -> bool:
@@ -280,6 +302,36 @@ class OwnedJob(RingSet):
         self.names = [*self.names, name]
         self.notify()
 
+    def revision_of(self, name: str) -> Revision | None:
+        """The job's revision of the service with this name, if it has one."""
+        return next((each for each in self.revisions if name_key(each.name) == name_key(name)), None)
+
+    def serves_only(self, revision: Revision) -> bool:
+        """Whether the job has no other name than that of one of its revisions, and no submission without that name."""
+        return self.names in ([], [revision.name]) and not self.rights.submissions - Counter(revision.submissions)
+
+    def set_revision(self, revision: Revision) -> None:
+        """Add or replace the job's revision of a service. The job has the name while the revision takes requests."""
+        by_key = {name_key(each.name): each for each in (*self.revisions, revision)}
+        self.revisions = tuple(sorted(by_key.values(), key=lambda each: each.standing is Standing.REPLACED))[:MAX_NAMES]
+        self.names = [each.name for each in self.revisions if each.takes_requests]
+        self.notify()
+
+    def hold(self, name: str, user: User, entry: tuple[str, str], *, is_foreground: bool) -> None:
+        """Count a user's submission under one of the job's names. For `entry` see `Revision.entries`."""
+        revision = self.revision_of(name)
+        assert revision is not None, "its caller has found the revision"
+        self.rights.submitted(user)
+        self.rights.foreground[user.name] += is_foreground
+        self.set_revision(revision.submitted(user.name, entry))
+        self.reload()
+
+    def note_withdrawal(self, name: str, user: User) -> None:
+        """Record that a submission which a user has taken back was one under this name."""
+        if (revision := self.revision_of(name)) is not None and revision.submissions.get(user.name):
+            left = revision.submissions | {user.name: revision.submissions[user.name] - 1}
+            self.set_revision(replace(revision, submissions=left))
+
     def add_idempotency_key(self, key: str) -> None:
         """Remember the id of a client's call, and forget the oldest beyond `MAX_IDEMPOTENCY_KEYS`."""
         self.idempotency_keys = (*self.idempotency_keys, key)[-MAX_IDEMPOTENCY_KEYS:]
@@ -292,7 +344,7 @@ class OwnedJob(RingSet):
 
     @property
     def _cancel_reason(self) -> str:
-        return "" if self.withdrawn or self.held else UNLOADED
+        return "" if (self.withdrawn or self.held) and not self.is_replaced else UNLOADED
 
     async def watch(self) -> AsyncGenerator[mesh_pb2.JobStatus]:
         """Yield the job's current status, and then each new status, until the job has ended."""
@@ -330,6 +382,7 @@ class OwnedJob(RingSet):
             submitter=self.rights.submitter,
             granted=sorted(self.rights.granted),
             names=self.names,
+            revisions_json=self._revisions_json(),
             adapters=self.adapter_names,
             recoveries_json=self.recovery_log.to_json(),
             fallbacks_json=self.crashes.fallbacks.to_json(),
@@ -352,6 +405,10 @@ class OwnedJob(RingSet):
         if 0 < longest < (self.wanted.context or 0):
             return f"room for context {self.wanted.context}; until then it serves texts of up to {longest} tokens"
         return next((ring.waiting for ring in self.listed_rings if ring.is_stuck), "")
+
+    def _revisions_json(self) -> str:
+        reports = [each.report(_TRIAL if each.is_on_trial else each.pending, each.failure) for each in self.revisions]
+        return json.dumps(reports) if reports else ""
 
     def _plan_json(self) -> str:
         """The job's plan as JSON. Cached, because every change of the job is sent to every watcher."""

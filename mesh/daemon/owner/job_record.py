@@ -15,9 +15,10 @@ from msgspec import Meta
 from mesh.daemon.jobs.ids import job_of_ring
 from mesh.daemon.jobs.memory import Purpose
 from mesh.daemon.jobs.model import ModelInfo
+from mesh.daemon.jobs.revisions import MAX_NAMES, NAME_CHARACTERS, Revision
 from mesh.daemon.jobs.rights import Rights
 from mesh.daemon.owner.crashes import CrashRecord, Fallbacks
-from mesh.daemon.owner.job import MAX_KEEP_ALIVE_S, MAX_NAMES, NAME_CHARACTERS, OwnedJob
+from mesh.daemon.owner.job import MAX_KEEP_ALIVE_S, OwnedJob
 from mesh.daemon.owner.ring_state import SCALED, WITHOUT_STANDBYS, RingState
 from mesh.daemon.owner.state.ownership import Ownership
 from mesh.daemon.owner.state.successors import Successors
@@ -25,7 +26,7 @@ from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.gossip.config import MAX_COUNTER
 from mesh.names.fingerprint import UNKNOWN
 from mesh.protocol.job_states import JobState
-from topology import Plan
+from topology import Constraints, Plan
 from topology.constraints import GOAL_KEYS
 
 #: The maximum memory of one device, the same bound as in gossip.
@@ -109,6 +110,7 @@ class JobRecord:
     fallbacks: Fallbacks = field(default_factory=Fallbacks)
     #: The disk does not have this: a stored job is unloaded if its keep-alive has run out.
     is_unloaded: bool = False
+    revisions: tuple[Revision, ...] = ()
 
     # Only a successor gets the following: they concern workers and calls, which do not outlast a restart.
 
@@ -138,6 +140,7 @@ class JobRecord:
             job.owner,
             alone=job.alone,
             names=tuple(job.names),
+            revisions=job.revisions,
             submitter=job.rights.submitter,
             granted=frozenset(job.rights.granted),
             submissions=dict(job.rights.lasting),
@@ -185,6 +188,7 @@ class JobRecord:
             self.owner,
             alone=self.alone,
             names=list(self.names),
+            revisions=self.revisions,
             rights=Rights(
                 self.submitter, set(self.granted), Counter(self.submissions), foreground=Counter(self.foreground)
             ),
@@ -220,7 +224,10 @@ class JobRecord:
 def check_job(job: OwnedJob) -> None:
     """Raise ValueError if a received job has out-of-bounds values, before this site plans by it and publishes it."""
     _ = job.wanted
-    if len(job.names) > MAX_NAMES or any(len(name) > NAME_CHARACTERS for name in job.names):
+    for revision in job.revisions:
+        for specification in filter(None, (revision.specification, revision.previous)):
+            Constraints.parse(specification.constraints)
+    if max(len(job.names), len(job.revisions)) > MAX_NAMES or any(len(name) > NAME_CHARACTERS for name in job.names):
         raise ValueError("a job with more names, or longer ones, than it can have")
     are_counted = all(0 <= number < MAX_COUNTER for number in (job.counter, job.ownership.term))
     if not (are_counted and all(0 <= size <= MAX_BYTES for size in job.held_bytes.values())):

@@ -39,6 +39,7 @@ from mesh.daemon.jobs.memory import Claim, Verdict, quota_victims, verdict_on
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.quotas import Meter, check_jobs, to_unload
+from mesh.daemon.jobs.revisions import Revision
 from mesh.daemon.jobs.rights import LOCAL, Rights, User
 from mesh.daemon.jobs.sleepers import awaited, cheapest, passed_over
 from mesh.daemon.owner.coordinator import Coordinator, Revive
@@ -95,6 +96,17 @@ class Takeover(NamedTuple):
     is_provisional: bool = False
     #: How many requests its rings had.
     in_flight: Sequence[peer_pb2.InFlight] = ()
+
+
+class NextRevision(NamedTuple):
+    """What the new job of an update has from its service."""
+
+    revision: Revision
+    submitter: str
+    #: See `OwnedJob.listed` and `OwnedJob.listed_by`.
+    listed: tuple[str, str]
+    #: Waits until the service's other jobs have freed the memory that it needs, if it needs any.
+    wait_for_room: Revive | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,7 +282,7 @@ class Registry:
         if not (may_join and submission.matches(job)):
             return False
         longer_context = submission.longer_context(job)
-        if not await self._serves_same_files(coordinator, submission.model, submission.constraints.adapters):
+        if not await self.serves_same_files(coordinator, submission.model, submission.constraints.adapters):
             return False
         is_new_name = bool(submission.name) and submission.name not in job.names
         if is_new_name and takes_name is not None and not await takes_name(job.id):
@@ -306,6 +318,7 @@ class Registry:
         alone: bool = False,
         name: str = "",
         index: str = "",
+        update: NextRevision | None = None,
     ) -> OwnedJob:
         """Start a new job that serves a model, and return it at once. `wait_planned` waits for its plan.
 
@@ -316,8 +329,9 @@ class Registry:
             constraints: The user's constraints, which `topology.Constraints` describes.
             others: The names of further users who may send requests to the job.
             alone: Whether to keep later submissions from sharing the job.
-            name: An additional name by which requests can ask for the job.
+            name: The name of a service that the job begins. The caller gives the job its first revision.
             index: The index of a plan that the user has previewed. The job fails if it gets a different plan.
+            update: In place of a `name`, the revision of an existing service that the job is to serve.
 
         Raises:
             RequestError: The strategy, a constraint or a name is invalid.
@@ -327,8 +341,12 @@ class Registry:
         """
         job = self._new_job(user, model, strategy, constraints, others)
         job.alone = alone
+        if update is not None:
+            job.rights.submitter, (job.listed, job.listed_by) = update.submitter, update.listed
+            job.set_revision(update.revision)
         self._check_new(user, job, name)
         coordinator = self._new_coordinator(job, self._inspector, admit=partial(self._admit, user, job, index))
+        coordinator.revival = update.wait_for_room if update else None
         coordinator.rings.lead.waking.submitter = user
         coordinator.rings.lead.waking.check_tokens = self.check_tokens
         return self._start(user, coordinator)
@@ -340,7 +358,7 @@ class Registry:
 
         `model` is the job's name in listings, and `work` its specification.
         """
-        self._check_constraints(constraints)
+        self.check_constraints(constraints)
         job = WorkloadJob(
             id=new_id(self._site, self._token_hex),
             model=model,
@@ -362,7 +380,7 @@ class Registry:
         job.add_name(name)
         user.check_priority(job.priority)
         unused = [] if job.workload else self._unused_jobs_of(user)  # `_admit` ends them once the job has a plan
-        check_jobs(user, len(self._jobs_of(user)) - len(unused))
+        check_jobs(user, len(self._beside(user, job)) - len(unused))
 
     def _start(self, user: User, coordinator: Workload) -> OwnedJob:
         """Register a new job as held by `user`, run its control loop, and publish it."""
@@ -420,8 +438,7 @@ class Registry:
         planning = self._new_coordinator(
             job, self._inspector, served=self.metrics.look(shown(model))
         ).rings.lead.planning
-        info = await open_with_adapters(model, job.wanted.adapters, self._inspector, self._drafters)
-        info = await with_draft(info, job.wanted.draft_model, self._inspector, self._helpers)
+        info = await self.inspect(model, constraints)
         async with self.plan_limiter.place():
             try:
                 _, plan = await planning.drafted(info, await planning.plan(info))
@@ -435,16 +452,28 @@ class Registry:
             plan = await plan_with(frozenset(sleeper.name for sleeper in to_wake))
             return replace(plan, why=(f"it would wait for {awaited(to_wake)}", *plan.why))
 
-    async def inspect(self, model: str) -> ModelInfo:
-        """Inspect a model as its job would. Raises ModelError."""
-        return await open_with_adapters(model, (), self._inspector, self._drafters)
+    async def inspect(self, model: str, constraints: Mapping[str, Any] | None = None) -> ModelInfo:
+        """Inspect a model as its job would, with the adapters and the draft model of valid constraints.
 
-    async def plan_awake(self, model: str, info: ModelInfo, freed: Callable[[], Mapping[str, int]] = dict) -> Plan:
+        Raises ModelError.
+        """
+        asked = Constraints.parse(constraints)
+        info = await open_with_adapters(model, asked.adapters, self._inspector, self._drafters)
+        return await with_draft(info, asked.draft_model, self._inspector, self._helpers)
+
+    async def plan_awake(
+        self,
+        model: str,
+        info: ModelInfo,
+        freed: Callable[[], Mapping[str, int]] = dict,
+        strategy: str = "auto",
+        constraints: dict[str, Any] | None = None,
+    ) -> Plan:
         """Preview the plan of an inspected model on the awake sites only. Raises PlanError.
 
         `freed()` returns bytes, by `site/device`, that count as free although other jobs still have them.
         """
-        job = self._new_job(_ANYBODY, model, "auto", {})
+        job = self._new_job(_ANYBODY, model, strategy, constraints or {})
         planning = self._new_coordinator(
             job, self._inspector, served=self.metrics.look(shown(model))
         ).rings.lead.planning
@@ -514,11 +543,14 @@ class Registry:
             self._nursery.start_soon(unload_when_idle, coordinator)
         return coordinator
 
-    def take_back(self, user: User, job_id: str, *, keep_alive_s: float = 0.0, request: str = "") -> Workload:
-        """Withdraw one of the user's submissions, and return the job's coordinator.
+    def take_back(
+        self, user: User, job_id: str, *, keep_alive_s: float = 0.0, request: str = "", name: str = ""
+    ) -> Workload:
+        """Withdraw one of the user's submissions, which was made under `name` if that is given.
 
-        If no other submission holds the job, it ends, which `Workload.cancelled` shows. With `keep_alive_s` it stays
-        until it has had no requests for that long. A retry with the same idempotency key `request` changes nothing.
+        Returns the job's coordinator. If no other submission holds the job, it ends, which `Workload.cancelled` shows.
+        With `keep_alive_s` it stays until it has had no requests for that long. A retry with the same idempotency key
+        `request` changes nothing.
 
         Raises JobNotFound, NotAllowed, and RequestError if `keep_alive_s` is out of bounds.
         """
@@ -532,6 +564,7 @@ class Registry:
         if not rights.decides_keep_alive(user):
             keep_alive_s = job.keep_alive_s or keep_alive_s
         was_last = rights.take_back(job.id, user)
+        job.note_withdrawal(name, user)
         submitter_has_left = user.name == rights.submitter and not rights.submissions[user.name]
         if keep_alive_s and (was_last or submitter_has_left) and not job.ended and isinstance(coordinator, Coordinator):
             self.keep_for(job.id, keep_alive_s)
@@ -566,10 +599,16 @@ class Registry:
 
     # ---------------------------------------------------------------- quotas and evictions
 
-    def _jobs_of(self, user: User) -> list[OwnedJob]:
+    def jobs_of(self, user: User) -> list[OwnedJob]:
         """Return the jobs that the user submitted and that have not ended."""
         jobs = (coordinator.job for coordinator in self)
         return [job for job in jobs if job.rights.submitter == user.name and not job.ended]
+
+    def _beside(self, user: User, job: OwnedJob) -> list[OwnedJob]:
+        """Return the user's jobs that count against a quota beside a new one: not those that it is to replace."""
+        services = {each.service for each in job.revisions if each.is_on_trial}
+        others = (other for other in self.jobs_of(user) if other is not job and not other.is_replaced)
+        return [other for other in others if {each.service for each in other.revisions} != services or not services]
 
     def _unused_jobs_of(self, user: User, displaced: Collection[str] = ()) -> list[str]:
         """Return the ids of the user's jobs that may be ended to make room in the quota, the first to go first.
@@ -578,7 +617,7 @@ class Registry:
         """
         claims = [
             Claim(job.id, self._site, job.priority, is_pinned=is_pinned(job), used_s=job.used_at_s)
-            for job in self._jobs_of(user)
+            for job in self.jobs_of(user)
             if not (job.held or job.is_protected or self.get(job.id).requests.is_busy)
         ]
         return [claim.id for claim in quota_victims(self._site, claims, displaced)]
@@ -591,7 +630,7 @@ class Registry:
         if index not in ("", plan.index):
             raise PlanError(f"the plan has changed, and its index is now {plan.index}: see `mesh plan`")
         needed_bytes = sum(plan.needed_bytes.values())
-        others = [other for other in self._jobs_of(user) if other is not job]
+        others = self._beside(user, job)
         charged_bytes = {other.id: other.charged_bytes for other in others}
         unused = self._unused_jobs_of(user, plan.displaces)
         candidates = [job_id for job_id in unused if job_id != job.id]
@@ -667,7 +706,7 @@ class Registry:
 
     # ---------------------------------------------------------------- comparing and constructing jobs
 
-    async def _serves_same_files(self, coordinator: Workload, model: str, adapters: Sequence[str]) -> bool:
+    async def serves_same_files(self, coordinator: Workload, model: str, adapters: Sequence[str]) -> bool:
         """Whether a job runs the files that the names `model` and `adapters` mean now.
 
         Equal names are not enough, since a file may have been replaced. `model` may itself name an adapter.
@@ -692,7 +731,7 @@ class Registry:
             raise RequestError(f"strategy {strategy!r} is unknown: it is one of {', '.join(STRATEGIES)}")
         if not model or len(model) > MAX_MODEL_CHARACTERS or not model.isprintable():
             raise RequestError(f"the name of a model has 1 to {MAX_MODEL_CHARACTERS} printable characters")
-        self._check_constraints(constraints)
+        self.check_constraints(constraints)
         job = OwnedJob(
             id=new_id(self._site, self._token_hex),
             model=model,
@@ -704,7 +743,7 @@ class Registry:
         job.rights.grant(others)
         return job
 
-    def _check_constraints(self, constraints: dict[str, Any]) -> None:
+    def check_constraints(self, constraints: dict[str, Any]) -> None:
         """Raise RequestError for an unknown constraint or value, and PlanError for `trusted_only` without marks."""
         try:
             asked = Constraints.parse(constraints)
@@ -732,7 +771,7 @@ class Registry:
             spawn=self._nursery.start_soon,
             helpers=self._helpers,
             other_jobs=self,
-            served=served or self.metrics.count_for(shown(job.model)),
+            served=served or self.metrics.count_for(job.names[0] if job.names else job.label),
             admit=admit,
             drafters=self._drafters,
             hub=self._hub,
@@ -747,7 +786,7 @@ class Registry:
         submitter = job.rights.submitter
         if math.isinf(job.quota_bytes) or (not job.quota_bytes and submitter.startswith(LOCAL)):
             return math.inf
-        jobs = self._jobs_of(User(submitter))
+        jobs = self.jobs_of(User(submitter))
         mirror_bytes = sum(mirror.offer.standby.memory_bytes for owned in jobs for mirror in owned.mirrors)
         job_bytes = sum(owned.charged_bytes for owned in jobs)
         replica_bytes = sum(sum(plan.needed_bytes.values()) for owned in jobs for plan in owned.scaled_plans.values())

@@ -25,21 +25,24 @@ from mesh.daemon.jobs.ids import id_is_of, mark
 from mesh.daemon.jobs.memory import LOWEST
 from mesh.daemon.jobs.protected import ProtectedJob, ProtectedJobs
 from mesh.daemon.jobs.published import Elsewhere, PublishedJob
+from mesh.daemon.jobs.revisions import MAX_NAMES, PublishedRevision, Services
 from mesh.daemon.jobs.rights import MAX_PUBLISHED, Rights, User
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.figures import described
-from mesh.daemon.owner.job import MAX_NAMES, OwnedJob
+from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.succession.claims import claim_of
+from mesh.daemon.owner.updates.carriers import services_of
 from mesh.daemon.owner.verification import verify
 from mesh.daemon.services.addresses import JobAddresses
 from mesh.daemon.services.entry import RequestEntry
+from mesh.daemon.services.following import ServiceRequests
 from mesh.daemon.services.search import LOST, JobMoved, KnownOwner, NotForwarded, OwnerSearch
 from mesh.daemon.serving.servers import JobServers
 from mesh.daemon.trust.guard import Caller, user_of
 from mesh.errors import JobFailed, JobNotFound, PeerBusy, PeerUnreachable
 from mesh.models.gguf_names import without_gguf
-from mesh.names.entries import JobLocation
+from mesh.names.entries import JobLocation, ServiceName
 from mesh.names.fingerprint import Fingerprint
 from mesh.names.refusals import owner_down
 from mesh.names.rules import is_in_catalog
@@ -111,7 +114,8 @@ class AnyJob:
             cache_salt=cache_salt,
             token_hex=token_hex,
         )
-        self.generate, self.tokenize = self.entry.generate, self.entry.tokenize
+        requests = ServiceRequests(self.entry, self.services)
+        self.generate, self.tokenize = requests.generate, requests.tokenize
         #: See `ModelNames.is_shared_model`.
         self.is_shared_model: Callable[[str, str], bool] = lambda model, fingerprint: False
         self._has_identity = has_identity
@@ -179,18 +183,39 @@ class AnyJob:
         self._addresses.take(request)
         self.refresh_owners()
 
+    def services(self) -> Services:
+        """The services of the mesh, as this peer knows them now."""
+        return services_of(self._registry, self._elsewhere())
+
+    def held_bytes(self, job: str) -> Mapping[str, int]:
+        """The memory of any job's listed rings, by `site/device`."""
+        if job in self._registry:
+            return self._registry.get(job).job.held_bytes
+        _, entry = self._elsewhere().get(job, ("", PublishedJob()))
+        return {device: int(size) for device, size in entry.held.items()}
+
     def known(self, caller: Caller) -> Iterator[JobLocation]:
         """Yield every known job that serves a model. This peer's own jobs come first, and include ended ones.
 
         Of other peers' jobs that have failed, only the protected ones are among them. The caller's protected jobs whose
-        owners are down count as failed.
+        owners are down count as failed. Only the job that holds a service's name has that name.
         """
+        others = self._elsewhere()
+        services = services_of(self._registry, others)
+        for job in self._located(caller, others):
+            if given := job.names[:-1]:
+                names = services.names_of(job.job, given)
+                held = (holder.revision for name in names if (holder := services.holder(name)))
+                job = job._replace(names=(*names, job.names[-1]), services=tuple(map(_service_of, held)))  # noqa: PLW2901
+            yield job
+
+    def _located(self, caller: Caller, others: Mapping[str, tuple[str, PublishedJob]]) -> Iterator[JobLocation]:
         user = user_of(caller, self._view.site)
         for coordinator in self._registry:
             if not coordinator.job.workload:
                 yield self._with_origin(self._own_location(coordinator.job, user))
         is_account = caller.kind == "local" and self._has_identity
-        for job_id, (_, entry) in self._elsewhere().items():
+        for job_id, (_, entry) in others.items():
             if not entry.workload:
                 yield self._with_origin(self._published_location(job_id, entry, user, is_account=is_account))
         for job_id, (site, entry) in self._failed().items():
@@ -427,6 +452,10 @@ class AnyJob:
         self, request: mesh_pb2.JobRef, caller: Caller, credential: str
     ) -> AsyncGenerator[mesh_pb2.JobStatus]:
         """Yield a job's status after every change, also across a change of owner."""
+        if request.service:
+            holder = self.services().by_id(request.service)
+            is_meant = holder is not None and holder.revision.number >= request.revision
+            request = mesh_pb2.JobRef(job=holder.job if holder and is_meant else request.job)
         search = OwnerSearch(request.job, owners=self)
         while True:
             try:
@@ -536,6 +565,10 @@ class AnyJob:
             owner.close()
 
 
+def _service_of(revision: PublishedRevision) -> ServiceName:
+    return ServiceName(revision.name, revision.service, revision.system_fingerprint)
+
+
 def status_from_gossip(job: str, owner: str, entry: PublishedJob, lost_at: Mapping[str, float]) -> mesh_pb2.JobStatus:
     """Build the `JobStatus` of another peer's job from its gossip entry. For `lost_at` see `PublishedJob.seen`."""
     _, (counter, _) = claim_of(owner, entry)
@@ -548,6 +581,7 @@ def status_from_gossip(job: str, owner: str, entry: PublishedJob, lost_at: Mappi
         epoch=counter,
         submitter=entry.user,
         names=entry.names[:MAX_NAMES],
+        revisions_json=json.dumps([each.report() for each in entry.revisions]) if entry.revisions else "",
         successors=entry.successors,
         waiting_for=entry.waiting or entry.waking,
         survival_json=json.dumps({"line": entry.survival}) if entry.survival else "",

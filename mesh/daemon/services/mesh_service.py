@@ -7,7 +7,8 @@ authenticated, and admitted to the method (`mesh.daemon.trust.guard`).
 
 A submission takes this path to a ring that serves. The modules from step 2 on are in `mesh.daemon.owner`.
 
-1. `MeshServicer.submit` resolves the model's name, and checks that the user may load it.
+1. `MeshServicer.submit` resolves the model's name, and checks that the user may load it. A submission under the name
+   of a service goes to `updates` first.
 2. `registry` adds the user to an equal job that is running, or creates a job.
 3. `coordinator` runs that job until it ends.
 4. `rings.runner` opens the model, and gets a plan for it. The client now has its reply.
@@ -26,19 +27,24 @@ from typing import Any, Protocol, cast
 import trio
 
 from mesh.common.logs import set_level
+from mesh.config.served_model import ServedModel
 from mesh.daemon.accounting.accountant import Accountant
 from mesh.daemon.host.weights.published import PublishedModels
 from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.jobs.sleepers import asleep_bytes
 from mesh.daemon.network.view import MeshView
+from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.workload import ReadWork
 from mesh.daemon.services.any_job import AnyJob, status_from_gossip
+from mesh.daemon.services.bodies import parse_object
 from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.daemon.services.server import CallContext
+from mesh.daemon.services.updates import Outcome, ServiceUpdates
 from mesh.daemon.trust.guard import Caller, user_of
 from mesh.errors import MeshError, ModelError, NotAllowed, PeerUnreachable, PlanError, RequestError
+from mesh.identity.users.tokens import LOCAL
 from mesh.models.adapters import PUBLISHED_SUFFIX
 from mesh.names.forms import repository_of
 from mesh.names.listing import idle_bytes, usable_bytes
@@ -56,8 +62,6 @@ from topology.errors import ConstraintError
 from topology.model import MAX_ADAPTERS
 from topology.placement import is_confined, placement
 
-#: The size limit of a job's constraints as JSON. They name a few sites, each with up to 63 characters.
-MAX_CONSTRAINTS_CHARACTERS = 1 << 18
 #: How long the reply to `Cancel` waits for the change to reach the disk.
 STORED_S = 2.0
 
@@ -107,6 +111,7 @@ class MeshServicer:
         check_name: Callable[[str, bool, bool], None] = lambda model, administrator, fetches: None,
         published: PublishedModels | None = None,
         directory: ModelDirectory | None = None,
+        updates: ServiceUpdates | None = None,
         read_training: ReadWork | None = None,
         stored: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
         accountant: Accountant | None = None,
@@ -126,6 +131,7 @@ class MeshServicer:
                 the model needs a download and `fetches` is false.
             published: The models that users have published here.
             directory: Resolves the names of models. Without it, names are used as given.
+            updates: Takes the submissions under a name. Without it, this peer takes none.
             read_training: Checks the submission of a training. Without it, this peer takes none.
             stored: Returns once the current state of this peer's jobs is on disk.
             accountant: Books the requests that enter the mesh here.
@@ -141,6 +147,7 @@ class MeshServicer:
         self._check_name = check_name
         self._published = published
         self._directory = directory
+        self._updates = updates
         self._read_training = read_training
         self._stored = stored
         self._accountant = accountant or Accountant()
@@ -205,10 +212,10 @@ class MeshServicer:
 
     async def Submit(self, request: mesh_pb2.JobSpec, context: CallContext) -> mesh_pb2.JobStatus:
         """Submit a job, which this peer owns, and return when it has a plan; or share a running one."""
-        return await self.submit(request, self._caller(context.invocation_metadata()))
+        return await self.submit(request, *self._authenticated(context))
 
     async def submit(
-        self, request: mesh_pb2.JobSpec, caller: Caller, *, is_requested: bool = False
+        self, request: mesh_pb2.JobSpec, caller: Caller, credential: str = "", *, is_requested: bool = False
     ) -> mesh_pb2.JobStatus:
         """Start a job for a submission, or add it to an equal job, and return the job's status.
 
@@ -218,63 +225,99 @@ class MeshServicer:
         Args:
             request: The submission. The names in it are resolved in place.
             caller: Who submits it.
+            credential: What the caller has presented, which an update carries on to the owner of its service.
             is_requested: Whether an HTTP request for the model has caused it. Such a job fails rather than cut off the
                 answers of another model.
 
         Raises:
             ModelError: The model cannot be found or read.
             PlanError: The model does not fit the mesh.
-            MeshError: The registry refuses the job. `Registry.submit` lists the reasons.
+            MeshError: The registry refuses the job. `Registry.submit` and `ServiceUpdates.submit` list the reasons.
         """
         if (earlier := await self._jobs.submitted(request.request)) is not None:
             return earlier
         if request.failed_over:
             self._check_may_own(request)
         user = user_of(caller, self._view.site)
+        if request.name:
+            preview, job, status, is_shared = await self._update(request, caller, credential)
+        else:
+            await self.resolve(request, user)
+            preview, status, (job, is_shared) = None, None, await self.start(request, user)
+        if job is not None:
+            if is_requested and not is_shared:
+                self._registry.set_requested(job)
+            if request.foreground:
+                job.rights.foreground[user.name] += 1
+            self._registry.remember_call(request.request, job)
+            with self.suggesting(request.model):
+                await self._registry.wait_planned(user, job)
+            status = job.status()
+        assert status is not None, "a submission leads to a job here, or to the status of one"
+        status = self._jobs.for_client(status)
+        status.shared = is_shared
+        status.modelfile_json = await self._modelfile(request.model, user)
+        status.update_json = json.dumps(preview) if preview else ""
+        status.peers[:] = self._view.others()
+        return status
+
+    async def resolve(self, request: mesh_pb2.JobSpec, user: User) -> dict[str, Any]:
+        """Resolve and check the names of a submission in place, and return its constraints. Raises MeshError."""
         await self._resolve_names(request, user)
         await self._check_names(_models(request), user)
+        return _constraints(request)
+
+    async def start(self, request: mesh_pb2.JobSpec, user: User) -> tuple[OwnedJob, bool]:
+        """Start a job for a resolved submission, or join an equal one. Returns it, and whether it existed."""
         modelfile = await self._modelfile(request.model, user)
-        constraints = _constraints(request)
 
         async def has_same_modelfile(job_id: str) -> bool:
             """Whether a job may get the submission's name. All names of a job have the Modelfile of its model."""
             return await self._modelfile(job_id, user) == modelfile
 
+        asked = user, request.model, request.strategy, _constraints(request)
+        named: dict[str, Any] = {"others": request.users, "name": request.name, "index": request.index}
         if request.alone:
-            job = self._registry.submit(
-                user,
-                request.model,
-                request.strategy,
-                constraints,
-                others=request.users,
-                name=request.name,
-                index=request.index,
-                alone=True,
-            )
-            is_shared = False
-        else:
-            job, is_shared = await self._registry.share(
-                user,
-                request.model,
-                request.strategy,
-                constraints,
-                others=request.users,
-                name=request.name,
-                index=request.index,
-                takes_name=has_same_modelfile,
-            )
-        if is_requested and not is_shared:
-            self._registry.set_requested(job)
-        if request.foreground:
-            job.rights.foreground[user.name] += 1
-        self._registry.remember_call(request.request, job)
+            return self._registry.submit(*asked, **named, alone=True), False
+        return await self._registry.share(*asked, **named, takes_name=has_same_modelfile)
+
+    @property
+    def _service_updates(self) -> ServiceUpdates:
+        if self._updates is None:
+            raise RequestError("this peer keeps no services")
+        return self._updates
+
+    async def _update(self, request: mesh_pb2.JobSpec, caller: Caller, credential: str, **how: bool) -> Outcome:
         with self.suggesting(request.model):
-            await self._registry.wait_planned(user, job)
-        status = self._jobs.for_client(job.status())
-        status.shared = is_shared
-        status.modelfile_json = modelfile
-        status.peers[:] = self._view.others()
-        return status
+            return await self._service_updates.submit(request, caller, credential, self, **how)
+
+    async def Preview(self, request: mesh_pb2.JobSpec, context: CallContext) -> mesh_pb2.Document:
+        """Say what a submission under a name would do, and change nothing."""
+        outcome = await self._update(request, *self._authenticated(context), is_dry_run=True)
+        return mesh_pb2.Document(json=json.dumps(outcome.preview))
+
+    async def apply_entry(self, model: ServedModel) -> None:
+        """Update a service by an entry of this site's configuration, unless that is no news. Raises MeshError.
+
+        The entry accepts a pause, since its operator has restarted a peer for it.
+        """
+        request = mesh_pb2.JobSpec(
+            model=model.model,
+            name=model.name,
+            strategy=model.strategy,
+            constraints_json=json.dumps(model.constraints),
+            users=model.users,
+            accept_pause=True,
+        )
+        await self._update(request, LOCAL, "", is_listed=True)
+
+    async def Revision(self, request: mesh_pb2.RevisionRequest, context: CallContext) -> mesh_pb2.Document:
+        """Describe a service's job at this peer, for an update."""
+        return await self._service_updates.describe(request, self._user(context))
+
+    async def Revise(self, request: mesh_pb2.RevisionRequest, context: CallContext) -> mesh_pb2.JobStatus:
+        """Do this peer's part of an update of one of its jobs."""
+        return await self._service_updates.revise(request, self._user(context))
 
     def _check_may_own(self, request: mesh_pb2.JobSpec) -> None:
         """Refuse a submission that came here after its own peer was lost, if this site must not see its prompts.
@@ -298,9 +341,9 @@ class MeshServicer:
             raise RequestError("this peer runs no training")
 
         resolve = partial(self.located, user=user)
-        asked = _parse_object(request.asked_json, "what is asked")
+        asked = parse_object(request.asked_json, "what is asked")
         title, work = await self._read_training(request.program, asked, user, list(self._view.labels()), resolve)
-        constraints = _parse_object(request.constraints_json, "constraints")
+        constraints = parse_object(request.constraints_json, "constraints")
         job = self._registry.begin(user, TRAINING, model=title, constraints=constraints, work=work, name=request.name)
         self._registry.remember_call(request.request, job)
         status = job.status()
@@ -371,7 +414,11 @@ class MeshServicer:
         for_client = self._jobs.for_client
         own = [for_client(coordinator.job.status()) for coordinator in self._registry]
         others, lost_at = self._peer.elsewhere().items(), self._peer.lost_at()
-        return own + [for_client(status_from_gossip(job, at, entry, lost_at), entry) for job, (at, entry) in others]
+        known = own + [for_client(status_from_gossip(job, at, entry, lost_at), entry) for job, (at, entry) in others]
+        services = self._jobs.services()
+        for status in known:
+            status.names[:] = status.names[:] if status.workload else services.names_of(status.job, status.names)
+        return known
 
     async def Cancel(self, request: mesh_pb2.JobRef, context: CallContext) -> mesh_pb2.JobStatus:
         """End a job; returns when it has ended."""
@@ -393,7 +440,7 @@ class MeshServicer:
                 return ended
             if request.unless_shared:
                 coordinator = self._registry.take_back(
-                    user, request.job, keep_alive_s=request.keep_alive_s, request=request.request
+                    user, request.job, keep_alive_s=request.keep_alive_s, request=request.request, name=request.name
                 )
             elif request.unload:
                 coordinator = await self._registry.unload(user, request.job)
@@ -587,17 +634,4 @@ def _adapters(request: mesh_pb2.JobSpec) -> tuple[str, ...]:
 
 def _constraints(request: mesh_pb2.JobSpec) -> dict[str, Any]:
     """Parse the constraints of a submission. Raises RequestError if they are too long or not a JSON object."""
-    return _parse_object(request.constraints_json, "constraints")
-
-
-def _parse_object(text: str, what: str) -> dict[str, Any]:
-    """Parse a user's JSON object. Raises RequestError if the text is too long or not an object."""
-    if len(text) > MAX_CONSTRAINTS_CHARACTERS:
-        raise RequestError(f"{what} have at most {MAX_CONSTRAINTS_CHARACTERS} characters of JSON")
-    try:
-        document = json.loads(text or "{}")
-    except ValueError, RecursionError:
-        document = None
-    if not isinstance(document, dict):
-        raise RequestError(f"{what} must be a JSON object")
-    return document
+    return parse_object(request.constraints_json, "constraints")

@@ -47,7 +47,10 @@ LARGE_BYTES = 64 << 10
 _METHODS: Mapping[str, tuple[str, ...]] = {
     "watchers": ("Mesh/Watch", "Mesh/Verify", "Mesh/Logs", "Mesh/Events"),
     "generations": ("Mesh/Generate", "Mesh/Abandon", "Tasks/Attend"),
-    "plans": ("Mesh/Plan", "Mesh/Submit", "Mesh/Train", "Mesh/Publish", "Mesh/Cancel", "Mesh/Models", "Mesh/Remove"),
+    "plans": (
+        *("Mesh/Plan", "Mesh/Submit", "Mesh/Train", "Mesh/Publish", "Mesh/Cancel", "Mesh/Models", "Mesh/Remove"),
+        *("Mesh/Preview", "Mesh/Revision", "Mesh/Revise"),
+    ),
     "shards": ("Peer/Prepare", "Peer/Connect"),
     "owners": ("Peer/HubFiles", "Peer/Publish", "Peer/Events", "Peer/Follow", "Peer/Wake"),
     "servers": ("Peer/Configure", "Peer/Reports", "Peer/Results"),

@@ -166,10 +166,11 @@ class Resume(Struct, frozen=True, tag=True):
 
 
 class Sample(Struct, frozen=True, tag=True):
-    """Run the request of `mesh verify` on a ring."""
+    """Run the request of `mesh verify` on a ring, or the trial request of an update."""
 
     ring: _Name
     user: _Name
+    is_trial: bool = False
 
 
 class JobConfig(Struct, frozen=True):

@@ -1,4 +1,4 @@
-"""Runs the request of `mesh verify` on a ring: see `mesh.daemon.owner.verification`."""
+"""Runs the request of `mesh verify` on a ring (`mesh.daemon.owner.verification`), or the trial of an update."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from mesh.daemon.serving.manager import RequestManager
 from mesh.daemon.serving.messages import SampleRun
 from mesh.daemon.serving.preparing import Preparer
 from mesh.protocol.pooling import pooling_request
-from mesh.protocol.samples import DECODED_ROWS, SAMPLE_MARK, SAMPLE_ROWS
+from mesh.protocol.samples import DECODED_ROWS, SAMPLE_MARK, SAMPLE_ROWS, TRIAL_TOKENS
 from mesh.sampling import SamplingParams
 from mesh.wire.v1 import mesh_pb2
 from topology import Plan
@@ -19,18 +19,31 @@ _TEXT: Final = (
     "In the year {} a long road led from the harbour to the old town, past gardens, walls and a mill that had not "
     "turned for years. Two travellers walked along it in the evening. Their numbers were {}."
 )
+#: Every vocabulary has these ids.
+_TRIAL_PROMPT: Final = range(16, 24)
 
 
-async def run(manager: RequestManager, preparer: Preparer, user: str, site: str) -> SampleRun:
+async def run(manager: RequestManager, preparer: Preparer, user: str, site: str, *, is_trial: bool) -> SampleRun:
     """Run a short request of the server at `site`, until it has ended or its epoch has. Raises MeshError."""
-    epoch, plan, nonce = manager.epoch, manager.ring.plan, secrets.token_hex(8)
+    epoch, plan = manager.epoch, manager.ring.plan
     assert plan is not None
-    message = await _message(plan, preparer)
-    message.user = nonce  # so that it shares no cached prefix
-    message.request = SAMPLE_MARK.removeprefix(".") + nonce
+    message = await (_trial(plan, preparer) if is_trial else _message(plan, preparer))
+    if not is_trial:
+        message.user = secrets.token_hex(8)  # so that it shares no cached prefix
+        message.request = SAMPLE_MARK.removeprefix(".") + message.user
     [request] = await preparer.prepare(message, user)
     await manager.serve(request, lambda event: None, lambda: manager.epoch is not epoch or not manager.ready, site)
     return SampleRun(request.name, list(request.prompt), request.tokens, not message.HasField("inputs"))
+
+
+async def _trial(plan: Plan, preparer: Preparer) -> mesh_pb2.GenerateRequest:
+    """A request that takes a prompt and `TRIAL_TOKENS` steps of decoding, or for an encoder one input."""
+    message = mesh_pb2.GenerateRequest(tokens=mesh_pb2.GenerateRequest.Tokens(ids=_TRIAL_PROMPT))
+    if (await preparer.tokenize(message)).is_encoder:
+        return await _message(plan, preparer)
+    message.max_tokens, message.ignore_eos = TRIAL_TOKENS, True
+    message.sampling = SamplingParams.parse({"temperature": 0}).pack()
+    return message
 
 
 async def _message(plan: Plan, preparer: Preparer) -> mesh_pb2.GenerateRequest:

@@ -158,8 +158,8 @@ class JobServer:
                 epoch.MergeFrom(title)
                 resumption = await self._resume(epoch, task)
                 return Reply(self._take_report(), resumption=resumption)
-            case Sample(ring, user):
-                sample = await samples.run(self._manager(ring), self._preparer, user, self.job.site)
+            case Sample(ring, user, is_trial):
+                sample = await samples.run(self._manager(ring), self._preparer, user, self.job.site, is_trial=is_trial)
                 return Reply(self._take_report(), sample=sample)
         return Reply(self._take_report())
 

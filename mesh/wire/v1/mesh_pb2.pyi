@@ -284,6 +284,9 @@ class JobRef(_message.Message):
     KEEP_ALIVE_S_FIELD_NUMBER: _builtins.int
     REQUEST_FIELD_NUMBER: _builtins.int
     UNLOAD_FIELD_NUMBER: _builtins.int
+    SERVICE_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     unless_shared: _builtins.bool
     """to Cancel: end it only where no other submission was answered with it"""
@@ -293,6 +296,12 @@ class JobRef(_message.Message):
     """with unless_shared: an id that the client draws, so that a retry withdraws nothing more"""
     unload: _builtins.bool
     """to Cancel: a protected job only frees its memory, until its next request"""
+    service: _builtins.str
+    """to Watch: the id of a service, whose present job is meant in place of `job`,"""
+    revision: _builtins.int
+    """  if that has at least this revision"""
+    name: _builtins.str
+    """with unless_shared: the name under which the submission was made"""
     def __init__(
         self,
         *,
@@ -301,14 +310,48 @@ class JobRef(_message.Message):
         keep_alive_s: _builtins.float = ...,
         request: _builtins.str = ...,
         unload: _builtins.bool = ...,
+        service: _builtins.str = ...,
+        revision: _builtins.int = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "keep_alive_s", b"keep_alive_s", "request", b"request", "unless_shared", b"unless_shared", "unload", b"unload"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "keep_alive_s", b"keep_alive_s", "name", b"name", "request", b"request", "revision", b"revision", "service", b"service", "unless_shared", b"unless_shared", "unload", b"unload"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___JobRef: _TypeAlias = JobRef  # noqa: Y015
+
+@_typing.final
+class RevisionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    JOB_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    WITH_ROOT_FIELD_NUMBER: _builtins.int
+    ORDER_JSON_FIELD_NUMBER: _builtins.int
+    job: _builtins.str
+    name: _builtins.str
+    """of the service"""
+    with_root: _builtins.bool
+    """to Revision: hash the job's files, unless their root hash is known"""
+    order_json: _builtins.str
+    """to Revise: mesh.daemon.owner.updates.revising.Order"""
+    def __init__(
+        self,
+        *,
+        job: _builtins.str = ...,
+        name: _builtins.str = ...,
+        with_root: _builtins.bool = ...,
+        order_json: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "name", b"name", "order_json", b"order_json", "with_root", b"with_root"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RevisionRequest: _TypeAlias = RevisionRequest  # noqa: Y015
 
 @_typing.final
 class RequestRef(_message.Message):
@@ -376,6 +419,9 @@ class JobSpec(_message.Message):
     REQUEST_FIELD_NUMBER: _builtins.int
     FOREGROUND_FIELD_NUMBER: _builtins.int
     FAILED_OVER_FIELD_NUMBER: _builtins.int
+    ACCEPT_PAUSE_FIELD_NUMBER: _builtins.int
+    WIDEN_FIELD_NUMBER: _builtins.int
+    ROLLBACK_FIELD_NUMBER: _builtins.int
     model: _builtins.str
     """a short name, Hugging Face id or URL, folder, or .gguf file, as seen by the peers"""
     strategy: _builtins.str
@@ -385,7 +431,7 @@ class JobSpec(_message.Message):
     alone: _builtins.bool
     """begin a job, and share it with nobody, though one serves the same already"""
     name: _builtins.str
-    """an additional name, by which tools may ask for the job"""
+    """of a service: if one has this name, the submission updates it"""
     index: _builtins.str
     """of a plan: refuse the job if it would get another one"""
     request: _builtins.str
@@ -394,6 +440,12 @@ class JobSpec(_message.Message):
     """the submission lasts only while its client runs: a restart does not bring it back"""
     failed_over: _builtins.bool
     """its user named another peer: refuse it if its constraints keep prompts from this site"""
+    accept_pause: _builtins.bool
+    """update the service even if only one of its revisions fits"""
+    widen: _builtins.bool
+    """update it even if that widens its privacy or its users"""
+    rollback: _builtins.bool
+    """update it to its revision before, in place of a model, a strategy, constraints and users"""
     @_builtins.property
     def users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """who may use it beside the submitter, as by Grant"""
@@ -411,10 +463,13 @@ class JobSpec(_message.Message):
         request: _builtins.str = ...,
         foreground: _builtins.bool = ...,
         failed_over: _builtins.bool = ...,
+        accept_pause: _builtins.bool = ...,
+        widen: _builtins.bool = ...,
+        rollback: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alone", b"alone", "constraints_json", b"constraints_json", "failed_over", b"failed_over", "foreground", b"foreground", "index", b"index", "model", b"model", "name", b"name", "request", b"request", "strategy", b"strategy", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_pause", b"accept_pause", "alone", b"alone", "constraints_json", b"constraints_json", "failed_over", b"failed_over", "foreground", b"foreground", "index", b"index", "model", b"model", "name", b"name", "request", b"request", "rollback", b"rollback", "strategy", b"strategy", "users", b"users", "widen", b"widen"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -518,6 +573,8 @@ class JobStatus(_message.Message):
     MODELFILE_JSON_FIELD_NUMBER: _builtins.int
     SURVIVAL_JSON_FIELD_NUMBER: _builtins.int
     OBSERVED_JSON_FIELD_NUMBER: _builtins.int
+    REVISIONS_JSON_FIELD_NUMBER: _builtins.int
+    UPDATE_JSON_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     model: _builtins.str
     state: _builtins.str
@@ -563,6 +620,10 @@ class JobStatus(_message.Message):
     """what the loss of a site would cost: mesh.protocol.survival.Survival; empty if unknown"""
     observed_json: _builtins.str
     """its rings and standbys, and what it lacks: mesh.protocol.observed.Observed"""
+    revisions_json: _builtins.str
+    """a list of mesh.protocol.documents.RevisionReport; empty for a job of no service"""
+    update_json: _builtins.str
+    """in the answer to Submit under a name: mesh.protocol.documents.UpdatePreview"""
     @_builtins.property
     def granted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """who else may use it"""
@@ -636,10 +697,12 @@ class JobStatus(_message.Message):
         modelfile_json: _builtins.str = ...,
         survival_json: _builtins.str = ...,
         observed_json: _builtins.str = ...,
+        revisions_json: _builtins.str = ...,
+        update_json: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["prompt_peers", b"prompt_peers"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adapters", b"adapters", "condition", b"condition", "context_may_grow", b"context_may_grow", "epoch", b"epoch", "error", b"error", "error_code", b"error_code", "fallbacks_json", b"fallbacks_json", "granted", b"granted", "job", b"job", "keep_alive_s", b"keep_alive_s", "loaded_bytes", b"loaded_bytes", "model", b"model", "modelfile_json", b"modelfile_json", "names", b"names", "observed_json", b"observed_json", "owner", b"owner", "peers", b"peers", "plan_json", b"plan_json", "progress", b"progress", "prompt_peers", b"prompt_peers", "recoveries_json", b"recoveries_json", "recovering_from", b"recovering_from", "report_json", b"report_json", "shared", b"shared", "sites", b"sites", "standing_by", b"standing_by", "state", b"state", "submitter", b"submitter", "successors", b"successors", "survival_json", b"survival_json", "total_bytes", b"total_bytes", "verifying", b"verifying", "waiting_for", b"waiting_for", "workload", b"workload"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adapters", b"adapters", "condition", b"condition", "context_may_grow", b"context_may_grow", "epoch", b"epoch", "error", b"error", "error_code", b"error_code", "fallbacks_json", b"fallbacks_json", "granted", b"granted", "job", b"job", "keep_alive_s", b"keep_alive_s", "loaded_bytes", b"loaded_bytes", "model", b"model", "modelfile_json", b"modelfile_json", "names", b"names", "observed_json", b"observed_json", "owner", b"owner", "peers", b"peers", "plan_json", b"plan_json", "progress", b"progress", "prompt_peers", b"prompt_peers", "recoveries_json", b"recoveries_json", "recovering_from", b"recovering_from", "report_json", b"report_json", "revisions_json", b"revisions_json", "shared", b"shared", "sites", b"sites", "standing_by", b"standing_by", "state", b"state", "submitter", b"submitter", "successors", b"successors", "survival_json", b"survival_json", "total_bytes", b"total_bytes", "update_json", b"update_json", "verifying", b"verifying", "waiting_for", b"waiting_for", "workload", b"workload"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -835,6 +898,8 @@ class GenerateRequest(_message.Message):
     CONTEXT_FIELD_NUMBER: _builtins.int
     TEXT_OPTIONS_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
+    SERVICE_FIELD_NUMBER: _builtins.int
+    IS_ROUTED_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     text: _builtins.str
     max_tokens: _builtins.int
@@ -857,6 +922,10 @@ class GenerateRequest(_message.Message):
     """a secret in the keys of the prefix cache on disk; the first peer fills it in"""
     context: _builtins.int
     """a job that was given no context grows to so many tokens, if there is room"""
+    service: _builtins.str
+    """the id of a service: until its answer begins, the request follows it to another job"""
+    is_routed: _builtins.bool
+    """with `service`: it follows only if `job` fails it"""
     @_builtins.property
     def chat(self) -> Global___GenerateRequest.Chat: ...
     @_builtins.property
@@ -902,10 +971,12 @@ class GenerateRequest(_message.Message):
         context: _builtins.int = ...,
         text_options: Global___TextOptions | None = ...,
         attempt: Global___Attempt | None = ...,
+        service: _builtins.str = ...,
+        is_routed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "chat", b"chat", "inputs", b"inputs", "prompt", b"prompt", "text", b"text", "text_options", b"text_options", "tokens", b"tokens"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "cache_salt", b"cache_salt", "chat", b"chat", "context", b"context", "forwarded", b"forwarded", "ignore_eos", b"ignore_eos", "inputs", b"inputs", "job", b"job", "max_tokens", b"max_tokens", "priority", b"priority", "prompt", b"prompt", "received", b"received", "request", b"request", "sampling", b"sampling", "stop", b"stop", "text", b"text", "text_options", b"text_options", "timings", b"timings", "tokens", b"tokens", "undrafted", b"undrafted", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "cache_salt", b"cache_salt", "chat", b"chat", "context", b"context", "forwarded", b"forwarded", "ignore_eos", b"ignore_eos", "inputs", b"inputs", "is_routed", b"is_routed", "job", b"job", "max_tokens", b"max_tokens", "priority", b"priority", "prompt", b"prompt", "received", b"received", "request", b"request", "sampling", b"sampling", "service", b"service", "stop", b"stop", "text", b"text", "text_options", b"text_options", "timings", b"timings", "tokens", b"tokens", "undrafted", b"undrafted", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_prompt: _TypeAlias = _typing.Literal["text", "chat", "tokens", "inputs"]  # noqa: Y015
     _WhichOneofArgType_prompt: _TypeAlias = _typing.Literal["prompt", b"prompt"]  # noqa: Y015
@@ -1294,6 +1365,8 @@ class GenerateEvent(_message.Message):
     REDIRECT_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
     BATCH_FIELD_NUMBER: _builtins.int
+    JOB_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
     text: _builtins.str
     """new text since the last event; may be empty while a character is incomplete"""
     finish_reason: _builtins.str
@@ -1322,6 +1395,10 @@ class GenerateEvent(_message.Message):
     """with `prompt_tokens`: the id of the ring that has admitted the request"""
     history: _builtins.bytes
     """only to an entry peer, for `Attempt.history`"""
+    job: _builtins.str
+    """on the first event for a `service`: the job that answers,"""
+    revision: _builtins.str
+    """  and its revision, as NAME@NUMBER"""
     @_builtins.property
     def token_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -1372,10 +1449,12 @@ class GenerateEvent(_message.Message):
         redirect: Global___RingAddress | None = ...,
         history: _builtins.bytes = ...,
         batch: _abc.Iterable[Global___GenerateEvent] | None = ...,
+        job: _builtins.str = ...,
+        revision: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["output", b"output", "redirect", b"redirect"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "finish_reason", b"finish_reason", "full_context", b"full_context", "history", b"history", "logprobs", b"logprobs", "output", b"output", "own_marks_json", b"own_marks_json", "peers", b"peers", "prompt_logprobs", b"prompt_logprobs", "prompt_tokens", b"prompt_tokens", "reasoning", b"reasoning", "reasoning_end", b"reasoning_end", "redirect", b"redirect", "ring", b"ring", "stop_string", b"stop_string", "text", b"text", "timings_json", b"timings_json", "token_ids", b"token_ids", "turn_json", b"turn_json", "waiting_for", b"waiting_for", "working", b"working"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "finish_reason", b"finish_reason", "full_context", b"full_context", "history", b"history", "job", b"job", "logprobs", b"logprobs", "output", b"output", "own_marks_json", b"own_marks_json", "peers", b"peers", "prompt_logprobs", b"prompt_logprobs", "prompt_tokens", b"prompt_tokens", "reasoning", b"reasoning", "reasoning_end", b"reasoning_end", "redirect", b"redirect", "revision", b"revision", "ring", b"ring", "stop_string", b"stop_string", "text", b"text", "timings_json", b"timings_json", "token_ids", b"token_ids", "turn_json", b"turn_json", "waiting_for", b"waiting_for", "working", b"working"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -54,6 +54,21 @@ class MeshStub:
                 request_serializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.JobSpec.SerializeToString,
                 response_deserializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.JobStatus.FromString,
                 _registered_method=True)
+        self.Preview = channel.unary_unary(
+                '/mesh.wire.v1.Mesh/Preview',
+                request_serializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.JobSpec.SerializeToString,
+                response_deserializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.Document.FromString,
+                _registered_method=True)
+        self.Revision = channel.unary_unary(
+                '/mesh.wire.v1.Mesh/Revision',
+                request_serializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.RevisionRequest.SerializeToString,
+                response_deserializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.Document.FromString,
+                _registered_method=True)
+        self.Revise = channel.unary_unary(
+                '/mesh.wire.v1.Mesh/Revise',
+                request_serializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.RevisionRequest.SerializeToString,
+                response_deserializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.JobStatus.FromString,
+                _registered_method=True)
         self.Train = channel.unary_unary(
                 '/mesh.wire.v1.Mesh/Train',
                 request_serializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.TrainSpec.SerializeToString,
@@ -172,6 +187,27 @@ class MeshServicer:
 
     def Submit(self, request, context):
         """returns once the job has a plan, or fetches its model: see Watch
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Preview(self, request, context):
+        """what Submit would do to a service: protocol.documents.UpdatePreview
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Revision(self, request, context):
+        """for a peer that updates: mesh.daemon.owner.updates.revising.Base
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Revise(self, request, context):
+        """for that peer: the owner's part of the update
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -322,6 +358,21 @@ def add_MeshServicer_to_server(servicer, server):
             'Submit': grpc.unary_unary_rpc_method_handler(
                     servicer.Submit,
                     request_deserializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.JobSpec.FromString,
+                    response_serializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.JobStatus.SerializeToString,
+            ),
+            'Preview': grpc.unary_unary_rpc_method_handler(
+                    servicer.Preview,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.JobSpec.FromString,
+                    response_serializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.Document.SerializeToString,
+            ),
+            'Revision': grpc.unary_unary_rpc_method_handler(
+                    servicer.Revision,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.RevisionRequest.FromString,
+                    response_serializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.Document.SerializeToString,
+            ),
+            'Revise': grpc.unary_unary_rpc_method_handler(
+                    servicer.Revise,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.RevisionRequest.FromString,
                     response_serializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.JobStatus.SerializeToString,
             ),
             'Train': grpc.unary_unary_rpc_method_handler(
@@ -522,6 +573,87 @@ class Mesh:
             target,
             '/mesh.wire.v1.Mesh/Submit',
             mesh_dot_wire_dot_v1_dot_mesh__pb2.JobSpec.SerializeToString,
+            mesh_dot_wire_dot_v1_dot_mesh__pb2.JobStatus.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Preview(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mesh.wire.v1.Mesh/Preview',
+            mesh_dot_wire_dot_v1_dot_mesh__pb2.JobSpec.SerializeToString,
+            mesh_dot_wire_dot_v1_dot_mesh__pb2.Document.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Revision(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mesh.wire.v1.Mesh/Revision',
+            mesh_dot_wire_dot_v1_dot_mesh__pb2.RevisionRequest.SerializeToString,
+            mesh_dot_wire_dot_v1_dot_mesh__pb2.Document.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Revise(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mesh.wire.v1.Mesh/Revise',
+            mesh_dot_wire_dot_v1_dot_mesh__pb2.RevisionRequest.SerializeToString,
             mesh_dot_wire_dot_v1_dot_mesh__pb2.JobStatus.FromString,
             options,
             channel_credentials,

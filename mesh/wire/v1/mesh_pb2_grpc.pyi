@@ -41,6 +41,12 @@ class MeshStub:
     """topology.Plan, without running anything"""
     Submit: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.JobSpec, _mesh_pb2.JobStatus]
     """returns once the job has a plan, or fetches its model: see Watch"""
+    Preview: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.JobSpec, _mesh_pb2.Document]
+    """what Submit would do to a service: protocol.documents.UpdatePreview"""
+    Revision: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.RevisionRequest, _mesh_pb2.Document]
+    """for a peer that updates: mesh.daemon.owner.updates.revising.Base"""
+    Revise: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.RevisionRequest, _mesh_pb2.JobStatus]
+    """for that peer: the owner's part of the update"""
     Train: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.TrainSpec, _mesh_pb2.JobStatus]
     """starts a training; follow it with Watch"""
     Publish: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.PublishSpec, _mesh_pb2.Document]
@@ -87,6 +93,12 @@ class MeshAsyncStub(MeshStub):
     """topology.Plan, without running anything"""
     Submit: _aio.UnaryUnaryMultiCallable[_mesh_pb2.JobSpec, _mesh_pb2.JobStatus]  # type: ignore[assignment]
     """returns once the job has a plan, or fetches its model: see Watch"""
+    Preview: _aio.UnaryUnaryMultiCallable[_mesh_pb2.JobSpec, _mesh_pb2.Document]  # type: ignore[assignment]
+    """what Submit would do to a service: protocol.documents.UpdatePreview"""
+    Revision: _aio.UnaryUnaryMultiCallable[_mesh_pb2.RevisionRequest, _mesh_pb2.Document]  # type: ignore[assignment]
+    """for a peer that updates: mesh.daemon.owner.updates.revising.Base"""
+    Revise: _aio.UnaryUnaryMultiCallable[_mesh_pb2.RevisionRequest, _mesh_pb2.JobStatus]  # type: ignore[assignment]
+    """for that peer: the owner's part of the update"""
     Train: _aio.UnaryUnaryMultiCallable[_mesh_pb2.TrainSpec, _mesh_pb2.JobStatus]  # type: ignore[assignment]
     """starts a training; follow it with Watch"""
     Publish: _aio.UnaryUnaryMultiCallable[_mesh_pb2.PublishSpec, _mesh_pb2.Document]  # type: ignore[assignment]
@@ -154,6 +166,30 @@ class MeshServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_mesh_pb2.JobStatus, _abc.Awaitable[_mesh_pb2.JobStatus]]:
         """returns once the job has a plan, or fetches its model: see Watch"""
+
+    @_abc_1.abstractmethod
+    def Preview(
+        self,
+        request: _mesh_pb2.JobSpec,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mesh_pb2.Document, _abc.Awaitable[_mesh_pb2.Document]]:
+        """what Submit would do to a service: protocol.documents.UpdatePreview"""
+
+    @_abc_1.abstractmethod
+    def Revision(
+        self,
+        request: _mesh_pb2.RevisionRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mesh_pb2.Document, _abc.Awaitable[_mesh_pb2.Document]]:
+        """for a peer that updates: mesh.daemon.owner.updates.revising.Base"""
+
+    @_abc_1.abstractmethod
+    def Revise(
+        self,
+        request: _mesh_pb2.RevisionRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mesh_pb2.JobStatus, _abc.Awaitable[_mesh_pb2.JobStatus]]:
+        """for that peer: the owner's part of the update"""
 
     @_abc_1.abstractmethod
     def Train(

@@ -166,6 +166,8 @@ class HashBackend:
         Raises DeviceLost or SegmentationFault for a failed device or worker, and RequestError in place of True if the
         stage has several shards.
         """
+        if self.assignment.model in self._worker.world.crashing_models:
+            raise SegmentationFault
         if len(text) < part.prompt_len + POISONED_AT:
             return False
         poison = text[part.prompt_len - 1]

@@ -14,7 +14,7 @@ import math
 import signal
 import traceback
 from collections import Counter, deque
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
@@ -70,6 +70,8 @@ class WorkerWorld:
     tried_broken_s: dict[tuple[str, str], float] = field(default_factory=dict)
     #: The models that jobs may name.
     models: Sequence[ModelSpec] = (MODEL,)
+    #: The names of those whose workers crash at their first step.
+    crashing_models: Collection[str] = ()
     #: The rate at which a site's disk feeds all its workers together.
     read_bytes_per_s: float = LOAD_BYTES_PER_S
     #: The page cache of each machine whose workers have read weights since it booted.

@@ -172,3 +172,14 @@ def adapter(path, model, seed, *, layers=range(5), peft=None, spread=0.1):
         config = {"peft_type": "LORA", "r": 4, "lora_alpha": 8, "base_model_name_or_path": f"someone/{model.stem}"}
         (peft / "adapter_config.json").write_text(json.dumps(config))
     return path
+
+
+def one_letter(path, letter):
+    """A model that writes only this letter."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    sizes = {"context_length": 32768}
+    tensors = tensors_of(decoder(path, changes=sizes))
+    tensors["token_embd.weight"][:, 0], tensors["output_norm.weight"][:] = 1000, 1
+    tensors["output.weight"] *= ord(letter) / 100
+    tensors["output.weight"][TOKENS.index(letter), 0] = 100
+    return decoder(path, changes=sizes, tensors=tensors)

@@ -46,6 +46,12 @@ def estimate(
     )
 
 
+def first_load_s(snapshot: Snapshot, plan: Plan, source: str) -> float:
+    """How long the first ring of a new job needs until it serves. The site `source`, if any, has all its layers."""
+    disks = Disks(with_layers(snapshot, plan.model, {source: range(plan.model.layers)}), plan.model)
+    return time_to_serve(disks, plan.stages, fetching=with_stores(snapshot)).seconds
+
+
 def with_stores(snapshot: Snapshot) -> set[str]:
     """The sites that can fetch weights. Any other opens a model by its name."""
     return {site.name for site in snapshot.sites if site.disk is not None}

@@ -420,9 +420,9 @@ class RingTraffic:
             pass
         raise WorkerError(f"{self.site} does not say where the requests resume")
 
-    async def sample(self, user: str) -> SampleRun:
-        """Have the server run the request of `mesh verify`. Raises MeshError."""
-        if (found := (await self._servers.call(self.site, Sample(self.ring.id, user))).sample) is None:
+    async def sample(self, user: str, *, is_trial: bool = False) -> SampleRun:
+        """Have the server run the request of `mesh verify`, or the trial of an update. Raises MeshError."""
+        if (found := (await self._servers.call(self.site, Sample(self.ring.id, user, is_trial))).sample) is None:
             raise WorkerError(f"{self.site} has run no sample")
         return found
 

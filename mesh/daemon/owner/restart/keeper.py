@@ -302,8 +302,8 @@ class JobKeeper:
             return
         elif job.withdrawn:
             self._make_tombstone(entry.stored)
-        elif job.state != JobState.FAILED and job.ownership.dormant:
-            self._forget(job.id)  # its record may be out of date
+        elif job.is_on_trial or (job.state != JobState.FAILED and job.ownership.dormant):
+            self._forget(job.id)  # the revision before it serves on, or its record may be out of date
         elif job.state != JobState.FAILED:
             self._make_tombstone(entry.stored)
             self._idled.add(job.id)

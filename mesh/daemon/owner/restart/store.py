@@ -115,7 +115,7 @@ class JobFolder:
 def _records(files: list[Path], suffix: str) -> Iterator[StoredJob]:
     for path in (path for path in files if path.suffix == suffix):
         try:
-            stored = StoredJob.decode(path.read_bytes())
+            stored = StoredJob.decode(path.read_bytes(), path.stat().st_mtime)
             if quote(stored.id, safe="") != path.stem:
                 raise ValueError(f"it is the record of job {stored.id!r:.40}")
         except (OSError, ValueError) as error:

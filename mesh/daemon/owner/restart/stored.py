@@ -9,13 +9,17 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final
 
+from msgspec import structs
+
 from mesh.common.codec import Malformed, convert, decode_json, encode_json
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.model_document import InfoDocument, info_document, read_info
+from mesh.daemon.jobs.revisions import Revision, Specification, first_revision
+from mesh.daemon.jobs.rights import MEMBERS_IF_OPEN
 from mesh.daemon.owner.crashes import Fallbacks
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.job_record import JobRecord, Quota, check_job, quota_document, read_quota
-from topology import Plan, TopologyError
+from topology import Constraints, Plan, TopologyError
 
 VERSION: Final = 1
 #: The keys that each file has, and those that older files may lack.
@@ -24,7 +28,7 @@ _REQUIRED: Final = (
     *("keep_alive_s", "expires_at", "counter", "successors", "appointments", "offer", "listed", "listed_by"),
     *("plan", "info", "path"),
 )
-_OPTIONAL: Final = ("failed", "quota_bytes", "fallbacks")
+_OPTIONAL: Final = ("failed", "quota_bytes", "fallbacks", "revisions")
 
 
 @dataclass(frozen=True)
@@ -58,8 +62,11 @@ class StoredJob(JobRecord):
         return encode_json(document)
 
     @classmethod
-    def decode(cls, data: bytes) -> StoredJob:
-        """Parse a job record from the JSON content of its file. Raises ValueError, which says what is wrong."""
+    def decode(cls, data: bytes, written_s: float = 0.0) -> StoredJob:
+        """Parse a job record from the JSON content of its file, which was last written at the Unix time `written_s`.
+
+        Raises ValueError, which says what is wrong.
+        """
         document = decode_json(data)
         try:
             if document["version"] != VERSION:
@@ -77,10 +84,27 @@ class StoredJob(JobRecord):
                 failed=document.get("failed") is True,
                 quota_bytes=read_quota(convert(document.get("quota_bytes", 0), Quota)),
                 fallbacks=convert(document.get("fallbacks", {}), Fallbacks),
+                revisions=convert(document.get("revisions", ()), tuple[Revision, ...]),
             )
+            if "revisions" not in document:
+                stored = replace(stored, revisions=tuple(stored._service(name, written_s) for name in stored.names))
             check_job(stored.job(is_deployed=True))
         except KeyError as error:
             raise ValueError(f"it lacks the key {error}") from None
         except (Malformed, TypeError, AttributeError, IndexError, OverflowError, TopologyError) as error:
             raise ValueError(f"it is not the record of a job: {error}") from None
         return stored
+
+    def _service(self, name: str, written_s: float) -> Revision:
+        """The first revision for a name that release 0.6 has stored. Of namesakes, the last written keeps the name.
+
+        That release did not say which submissions were made under a name. One name gets all, and of several each one.
+        """
+        constraints = dict(Constraints.parse(self.constraints).to_dict())
+        users = frozenset() if MEMBERS_IF_OPEN in self.granted else self.granted
+        specification = Specification(self.model, self.strategy, constraints, users)
+        return structs.replace(
+            first_revision(self.id, name, specification, 0.0 if self.listed else max(written_s, 1.0)),
+            submissions=self.submissions if len(self.names) == 1 else {self.submitter: 1},
+            entries=((self.listed_by, self.listed),) if self.listed else (),
+        )

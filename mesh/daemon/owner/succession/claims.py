@@ -12,6 +12,7 @@ from mesh.common.codec import Malformed, convert, convert_valid
 from mesh.common.memo import once_per_document
 from mesh.daemon.jobs.ids import id_is_of
 from mesh.daemon.jobs.published import PublishedJob
+from mesh.daemon.jobs.revisions import PublishedRevision
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.timing import FRESH_S
 from mesh.protocol.job_states import JobState
@@ -114,22 +115,28 @@ def between_owners(
     }
 
 
-#: The job's rank (1 if any of its rings works, else 0; less 2 if it is dormant or provisional), and its epoch.
+#: The job's rank (1 if any of its rings works, else 0; less 2 if it is dormant or provisional; plus 4 for each update
+#: of its service), and its epoch.
 Claim = tuple[int, tuple[int, str]]
 
 
 def claim_of(site: str, entry: PublishedJob) -> Claim:
     """The strength of a site's published claim to a job, as a comparable tuple.
 
+    A later revision outranks all else, because no site may go back behind an update.
     A ready ring outranks any epoch, because a partitioned owner has no ring but raises its epoch for each site that it
     loses. A dormant job, which was only read from disk, ranks lowest. So does a provisional job, whose site was out of
     everybody's reach. Both publish their counter as `dormant`. Sites must rank claims alike even if they share no
     protocol, or both would yield, and the job would be lost.
     """
-    rank = int(entry.state == JobState.READY)
+    rank = int(entry.state == JobState.READY) + _rank_of(entry.revisions)
     return (rank, (entry.epoch, site)) if entry.dormant is None else (rank - 2, (entry.dormant, site))
 
 
 def own_claim(job: OwnedJob) -> Claim:
     """The strength of this site's claim to own one of its jobs, as a tuple comparable with the result of `claim_of`."""
-    return int(job.is_ready) - 2 * job.ownership.is_weak, job.epoch
+    return int(job.is_ready) - 2 * job.ownership.is_weak + _rank_of(job.revisions), job.epoch
+
+
+def _rank_of(revisions: Iterable[PublishedRevision]) -> int:
+    return 4 * sum(each.number - 1 for each in revisions)

@@ -10,8 +10,9 @@ from msgspec import Struct
 from mesh.common.codec import decode, encode
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.model_document import InfoDocument, info_document, read_info
+from mesh.daemon.jobs.revisions import NAME_CHARACTERS, Revision
 from mesh.daemon.owner.crashes import Fallbacks
-from mesh.daemon.owner.job import MAX_IDEMPOTENCY_KEYS, NAME_CHARACTERS, OwnedJob
+from mesh.daemon.owner.job import MAX_IDEMPOTENCY_KEYS, OwnedJob
 from mesh.daemon.owner.job_record import JobRecord, Quota, RingRecord, check_job, quota_document, read_quota
 from mesh.weights.locate import shown
 from topology import Plan
@@ -80,6 +81,7 @@ class _SentJob(Struct):
     unloaded: bool
     term: int
     answered_in: dict[str, int]
+    revisions: tuple[Revision, ...] = ()
 
 
 def pack_job(job: OwnedJob, info: ModelInfo | None, appointment: bytes, weights: bytes = b"") -> bytes:
@@ -98,6 +100,7 @@ def pack_job(job: OwnedJob, info: ModelInfo | None, appointment: bytes, weights:
         term=record.term,
         answered_in=record.answered_in,
         names=list(record.names),
+        revisions=tuple(each.without_paths() for each in record.revisions),
         alone=record.alone,
         submitter=record.submitter,
         granted=sorted(record.granted),
@@ -161,6 +164,7 @@ class RecordedJob:
                 info=info,
                 alone=sent.alone,
                 names=tuple(sent.names),
+                revisions=sent.revisions,
                 submitter=sent.submitter,
                 granted=frozenset(sent.granted),
                 submissions=sent.submissions,

@@ -19,6 +19,7 @@ from mesh.daemon.owner.timing import TICK_S
 from mesh.daemon.owner.workload import Workload
 from mesh.errors import JobNotFound, MeshError, NotAllowed
 from mesh.wire.v1 import peer_pb2
+from topology import Constraints
 from topology.placement import is_confined, to_leave
 
 logger = logging.getLogger(__name__)
@@ -47,8 +48,9 @@ class JobReplicator:
         self._appointments = appointments
         self._on_change = on_change
         self._seen: frozenset[tuple[object, ...]] = frozenset()
-        #: The jobs that have their successors, by id. A job that comes back to this site is another object.
-        self._appointed: dict[str, OwnedJob] = {}
+        #: The jobs that have their successors, by id, each with the constraints that it had then. A job that comes
+        #: back to this site is another object.
+        self._appointed: dict[str, tuple[OwnedJob, Constraints]] = {}
         #: The jobs that this site has owned while their constraints allowed it.
         self._allowed: set[str] = set()
 
@@ -67,7 +69,10 @@ class JobReplicator:
         self._allowed = {job for job in self._allowed if job in self._registry}
         for coordinator in self._registry:
             job = coordinator.job
-            if job.ended or self._registry.closing or not is_confined(job.wanted):
+            if job.ended or self._registry.closing:
+                continue
+            if not is_confined(job.wanted):
+                self._allowed.add(job.id)  # an update may confine it
                 continue
             leaving = to_leave([job.owner, *job.successors.sites], self._view.recent(), job.wanted, self._view.trusts)
             if (why := leaving.pop(job.owner, None)) is None:
@@ -84,7 +89,7 @@ class JobReplicator:
             self.appoint()
 
     def _lacks_successors(self, job: OwnedJob) -> bool:
-        return self._appointed.get(job.id) is not job
+        return self._appointed.get(job.id) != (job, job.asked)
 
     def appoint(self) -> None:
         """Choose and appoint the successors of every job from the sites that are alive now."""
@@ -105,7 +110,7 @@ class JobReplicator:
                 job.successors.sites = wanted
                 job.notify()
                 changed = True
-        self._appointed = jobs
+        self._appointed = {job.id: (job, job.asked) for job in jobs.values()}
         if changed:
             self._on_change()
 
@@ -180,7 +185,7 @@ def _fingerprint(coordinator: Workload) -> tuple[object, ...]:
     """
     job, rights = coordinator.job, coordinator.job.rights
     submissions = frozenset(rights.submissions.items()), frozenset(rights.foreground.items())
-    names, dials = tuple(job.names), frozenset(job.dials.items())
+    names, dials = (tuple(job.names), job.revisions, job.constraints), frozenset(job.dials.items())
     granted = frozenset(rights.granted)
     keys = job.ownership.term, job.idempotency_keys, job.keep_alive_s, job.is_unloaded
     rings = [
