@@ -17,11 +17,19 @@ if TYPE_CHECKING:
 
 #: Memory that a model needs for each byte of its weights: KV caches and buffers come on top.
 OVERHEAD: Final = 1.15
+#: A model's memory lies between its size over this factor, and its size times the factor plus these bytes. The planner
+#: may change the dtype, and the KV cache and buffers of a small model can be larger than its weights.
+_DOUBT_FACTOR, _DOUBT_BYTES = 2, 1 << 30
+
+
+def free_by_device(snapshot: Snapshot) -> list[int]:
+    """The free memory of each device that a new job could use."""
+    return [device.free_bytes for site in snapshot.sites if not site.drained for device in site.devices]
 
 
 def usable_bytes(snapshot: Snapshot) -> int:
     """The total free memory of the devices that a new job could use."""
-    return sum(device.free_bytes for site in snapshot.sites if not site.drained for device in site.devices)
+    return sum(free_by_device(snapshot))
 
 
 def idle_bytes(running: Mapping[str, tuple[str, RunningJob]]) -> int:
@@ -47,10 +55,18 @@ def size_bytes(row: Mapping[str, Any]) -> int:
     return int(row.get("file_bytes", row["total_bytes"]))
 
 
-def listing(jobs: Iterable[JobStatus], known: Mapping[str, Any], free_bytes: int) -> dict[str, Any]:
-    """Build the JSON document of `mesh list`. `known` is the result of `Mesh.models`."""
+def listing(jobs: Iterable[JobStatus], known: Mapping[str, Any], *free_bytes: int) -> dict[str, Any]:
+    """Build the JSON document of `mesh list`. `known` is the result of `Mesh.models`; `free_bytes` are by device.
+
+    Whether a model fits is estimated from its size. Where the planner may decide otherwise, it is `in_doubt`.
+    """
     models: dict[str, dict[str, Any]] = {}
-    room_bytes = free_bytes + known.get("idle_bytes", 0) + known.get("asleep_bytes", 0)
+    room_bytes = sum(free_bytes) + known.get("idle_bytes", 0) + known.get("asleep_bytes", 0)
+    roomiest_bytes = max(free_bytes, default=0)
+
+    def in_doubt(size: int) -> bool:
+        # Only one device is sure to hold a model: several may lack a link, or room for a whole layer.
+        return 0 < size <= room_bytes * _DOUBT_FACTOR and size * _DOUBT_FACTOR + _DOUBT_BYTES > roomiest_bytes
 
     def row(name: str) -> dict[str, Any]:
         return models.setdefault(name, {"name": name, "bytes": 0, "jobs": [], "sites": [], "partly": []})
@@ -71,15 +87,26 @@ def listing(jobs: Iterable[JobStatus], known: Mapping[str, Any], free_bytes: int
             )
     for found in models.values():
         found["fits"] = bool(found["jobs"]) or (found["bytes"] * OVERHEAD <= room_bytes if found["bytes"] else None)
+        found["in_doubt"] = not found["jobs"] and in_doubt(found["bytes"])
         found["needs_pytorch"] = not found["jobs"] and found["name"] in known.get("needs_pytorch", ())
+    offered = [_offered(entry, room_bytes, has_pytorch=known.get("pytorch", True)) for entry in catalog()]
     return {
-        "free_bytes": free_bytes,
+        "free_bytes": sum(free_bytes),
         "room_bytes": room_bytes,
         "models": sorted(models.values(), key=lambda found: (not found["jobs"], found["name"].casefold())),
         "aliases": dict(known.get("aliases") or {}),
         "hub": known.get("hub", True),
-        "catalog": [_offered(entry, room_bytes, has_pytorch=known.get("pytorch", True)) for entry in catalog()],
+        "catalog": [{**each, "in_doubt": in_doubt(each["fits_bytes"])} for each in offered],
     }
+
+
+def to_plan(listed: Mapping[str, Any], known: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """The rows of a `listing` whose doubt the planner is to settle.
+
+    They are the models of the peer's own site. To plan another site's, that site would first hash all its files.
+    """
+    own = {site["site"] for site in known.get("sites", ())[:1]}
+    return [row for row in listed["models"] if row["in_doubt"] and own & {*row["sites"]} and not row["needs_pytorch"]]
 
 
 def _offered(entry: CatalogEntry, free_bytes: int, *, has_pytorch: bool) -> dict[str, Any]:

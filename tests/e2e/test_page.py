@@ -15,6 +15,7 @@ import pytest
 from playwright.sync_api import expect
 
 import mesh
+from mesh.cli import main
 from simulations.drills.recording import recording
 from simulations.peers.identities import START_S
 from simulations.processes import MESH, Fleet, SiteSpec, wait_converged
@@ -162,6 +163,24 @@ def test_a_model_is_planned_started_asked_and_stopped_from_the_page(open_tab, ti
         expect(each).to_have_count(0, timeout=LOST_MS)
     expect(tab.view.locator("#held").get_by_label("Start second")).to_be_visible(timeout=TOLD_MS)
     assert "400" in tab.complaints.pop()  # the browser logs the refusal
+
+
+def test_the_page_and_the_list_say_that_a_model_fits_only_if_it_would_start(browser, tiny_gguf, tmp_path, capsys):
+    """Both files are far smaller than the device. The KV cache and buffers are not, and one file cannot be planned."""
+    shutil.copy(tiny_gguf, tmp_path / "small.gguf")
+    (tmp_path / "torn.gguf").write_bytes(tiny_gguf.read_bytes()[:-1000])
+    site = SiteSpec("a", device("4MiB"), settings={"model_stores": [str(tmp_path)]})
+    with Fleet([site], http=True) as fleet, contextlib.ExitStack() as opened:
+        wait_converged(fleet, "a", CONVERGE_TIMEOUT_S)
+        tab = opened.enter_context(contextlib.closing(Tab(browser, fleet.http_address("a"))))
+        tab.show("Models")
+        expect(tab.view.locator("#held td[data-title=fits]")).to_have_text(["no", "probably"])
+        assert main(["list", "--json", "--peer", fleet.address("a")]) == 0
+        rows = json.loads(capsys.readouterr().out)["models"]
+        assert [(row["fits"], row["in_doubt"]) for row in rows] == [(False, False), (True, True)]
+        tab.view.get_by_label("Start small").click()
+        expect(tab.view.locator("#start .error")).to_contain_text("no feasible plan for small: memory")
+        assert "/page/jobs" in tab.complaints.pop()  # the browser logs the refusal
 
 
 def test_no_other_origin_starts_or_stops_a_model(fleet, tiny_gguf):

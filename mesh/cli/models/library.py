@@ -10,8 +10,8 @@ import typer
 from mesh.cli.answer import Watch, answer, versioned
 from mesh.cli.frame import Debug, Json, Peer, note, print_json
 from mesh.cli.models.jobs import cancel
-from mesh.errors import ConfigError
-from mesh.names.listing import listing, usable_bytes
+from mesh.errors import ConfigError, MeshError, PlanError
+from mesh.names.listing import free_by_device, listing, to_plan
 
 if TYPE_CHECKING:
     from mesh.client.blocking import Mesh
@@ -32,16 +32,30 @@ def list_(
 ) -> None:
     """List the models that are served or held, and the best that would fit.
 
-    Whether a model fits is estimated from the memory of all sites that is free, or that idle models would give up.
-    `mesh plan MODEL` gives the exact answer.
+    Whether a model fits is estimated from the memory of all sites that is free, or that idle models would give up. In
+    a close case the planner decides for this site's models. Others say "probably", and `mesh plan MODEL` settles it.
 
     Example: mesh list --all
     """
+    answer(peer, _listing, lambda found: _show(found, everything=everything), dict, json=json, watch=watch)
 
-    def ask(mesh: Mesh) -> dict[str, Any]:
-        return listing(mesh.jobs(), mesh.models(), usable_bytes(mesh.topology()))
 
-    answer(peer, ask, lambda found: _show(found, everything=everything), dict, json=json, watch=watch)
+def _listing(mesh: Mesh) -> dict[str, Any]:
+    known = mesh.models()
+    listed = listing(mesh.jobs(), known, *free_by_device(mesh.topology()))
+    for row in to_plan(listed, known):
+        if (fits := _has_plan(mesh, row["name"])) is not None:
+            row.update(fits=fits, in_doubt=False)
+    return listed
+
+
+def _has_plan(mesh: Mesh, model: str) -> bool | None:
+    """Whether the planner finds a plan; None if it cannot be asked, as for a damaged file."""
+    try:
+        mesh.plan(model)
+    except MeshError as error:
+        return False if isinstance(error, PlanError) else None
+    return True
 
 
 def remove(
@@ -97,7 +111,7 @@ def _show(found: Mapping[str, Any], *, everything: bool) -> None:
             ", ".join(" as ".join((f"{job['state']} ({job['id']})", *job["names"][:1])) for job in model["jobs"])
             or "-",
             ", ".join((*model["sites"], *(f"{site} (part)" for site in model["partly"]))) or "-",
-            "needs PyTorch" if model["needs_pytorch"] else {True: "yes", False: "no", None: "?"}[model["fits"]],
+            _held_fit(model),
         ]
         for model in found["models"]
     ]
@@ -114,7 +128,9 @@ def _show(found: Mapping[str, Any], *, everything: bool) -> None:
     elif found["hub"]:
         fitting = [each for each in found["catalog"] if each["fits_as"] and each["good_for"]]
         best = sorted(fitting, key=lambda each: -each["bytes"])[:RECOMMENDED]
-        say(f"`mesh run NAME` downloads a model. The best that fit the available {free}:{'' if best else ' none'}")
+        say(
+            f"`mesh run NAME` downloads a model. The best that should fit the available {free}:{'' if best else ' none'}"
+        )
         if best:
             rows = [[each["fits_as"], size_of(each["fits_bytes"]), each["good_for"]] for each in best]
             table(["name", "about", "good for"], rows, right=[1])
@@ -123,7 +139,18 @@ def _show(found: Mapping[str, Any], *, everything: bool) -> None:
         say("this site downloads nothing, because `models` names a folder: it takes a name whose files are there")
 
 
+def _held_fit(model: Mapping[str, Any]) -> str:
+    if model["needs_pytorch"]:
+        return "needs PyTorch"
+    if model["in_doubt"]:
+        return "probably" if model["fits"] else "probably not"
+    return {True: "yes", False: "no", None: "?"}[model["fits"]]
+
+
 def _fit(entry: Mapping[str, Any]) -> str:
     if entry["needs_pytorch"]:
         return "needs PyTorch"
-    return "yes" if entry["fits_as"] == entry["name"] else f"as {entry['fits_as']}" if entry["fits_as"] else "no"
+    if not entry["fits_as"]:
+        return "no"
+    variant = "" if entry["fits_as"] == entry["name"] else f"as {entry['fits_as']}"
+    return f"probably {variant}".rstrip() if entry["in_doubt"] else variant or "yes"

@@ -13,8 +13,8 @@ from starlette.responses import JSONResponse, Response
 from mesh.daemon.dashboard.bodies import check_origin, read_body
 from mesh.daemon.http.middleware import AuthenticatedRequest
 from mesh.daemon.trust.guard import may_call, user_of
-from mesh.errors import DeadlineExceeded, RequestError
-from mesh.names.listing import listing, usable_bytes
+from mesh.errors import DeadlineExceeded, MeshError, PlanError, RequestError
+from mesh.names.listing import free_by_device, listing, to_plan
 from mesh.protocol.values import JobStatus
 from mesh.rpc.channel import PLAN_S
 from mesh.wire.v1 import mesh_pb2
@@ -34,13 +34,28 @@ class ModelControls:
         self._view = view
 
     async def list(self, call: AuthenticatedRequest) -> Response:
-        """The document of `mesh list --json`, and whether the caller's role `may_start` and stop models."""
+        """The document of `mesh list --json`, and whether the caller's role `may_start` and stop models.
+
+        It does not wait for the planner: the page asks `fits` about the models in `to_plan`.
+        """
         held = {} if self._directory is None else await self._directory.describe(user_of(call.caller, self._view.site))
         statuses = self._service.statuses()
         for status in statuses:
             status.ClearField("plan_json")  # it is large, and not needed here
-        found = listing(map(JobStatus.from_wire, statuses), held, usable_bytes(self._view.recent()))
-        return JSONResponse({**found, "may_start": may_call(call.caller, "Mesh/Submit")})
+        found = listing(map(JobStatus.from_wire, statuses), held, *free_by_device(self._view.recent()))
+        names = [row["name"] for row in to_plan(found, held)]
+        return JSONResponse({**found, "to_plan": names, "may_start": may_call(call.caller, "Mesh/Submit")})
+
+    async def fits(self, call: AuthenticatedRequest) -> Response:
+        """Whether the planner finds a plan for the body's model; null if it cannot be asked, as for a damaged file."""
+        spec, fits = _job_spec(call), None
+        with trio.move_on_after(PLAN_S):
+            try:
+                await self._service.plan(spec, call.caller)
+                fits = True
+            except MeshError as error:
+                fits = False if isinstance(error, PlanError) else None
+        return JSONResponse({"fits": fits})
 
     async def plan(self, call: AuthenticatedRequest) -> Response:
         """The plan that the body's model would get. Raises PlanError if it does not fit."""

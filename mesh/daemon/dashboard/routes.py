@@ -58,6 +58,7 @@ class Dashboard:
             Route("/page/losses", guard(self._losses.predict, "Plan"), methods=["GET"]),
             Route("/page/usage", guard(self.usage, "Status"), methods=["GET"]),
             Route("/page/models", guard(self._models.list, "Models"), methods=["GET"]),
+            Route("/page/fits", guard(self._models.fits, "Plan"), methods=["POST"]),
             Route("/page/plans", guard(self._models.plan, "Plan"), methods=["POST"]),
             Route("/page/jobs", guard(self._models.start, "Submit"), methods=["POST"]),
             Route("/page/jobs/{job}", guard(self._models.stop, "Cancel"), methods=["DELETE"]),

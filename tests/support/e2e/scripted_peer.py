@@ -117,7 +117,7 @@ class ScriptedPeer(ThreadingHTTPServer):
     def models(self):
         model = {"name": f"{self.model}-Held", "total_bytes": 9 * GIB}
         held = [{"site": site, "models": [{**model, "whole": site == self.sites[0]}]} for site in self.sites]
-        return {**listing((), {"sites": held}, 33 * GIB), "may_start": True}
+        return {**listing((), {"sites": held}, 33 * GIB), "to_plan": [], "may_start": True}
 
 
 class _Handler(BaseHTTPRequestHandler):

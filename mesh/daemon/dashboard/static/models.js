@@ -9,7 +9,10 @@ const REFRESH_MS = 10_000;
 /** So many of the catalog's models are listed until the reader wants all. */
 const FIRST = 8;
 
-/** The document of `/page/models`, fetched again when a job or the free memory changes; {error} if that fails. */
+/**
+ * The document of `/page/models`, fetched again when a job or the free memory changes; {error} if that fails.
+ * `planned` has the planner's verdicts on the close cases, by name, as far as they have come.
+ */
 export function useListing(jobs, sites) {
   const [listing, setListing] = useState({});
   const version = JSON.stringify([jobs.map(({ job, state }) => [job, state]), sites.map(({ devices }) => devices.map((each) => bytes(each.free_bytes)))]);
@@ -26,7 +29,34 @@ export function useListing(jobs, sites) {
       clearInterval(timer);
     };
   }, [version]);
-  return listing;
+  const close = (listing.models ?? []).filter(({ name }) => listing.to_plan.includes(name));
+  return { ...listing, planned: useVerdicts(close, version) };
+}
+
+/** Asks the planner whether these models fit, and again for each `version` of the mesh. */
+function useVerdicts(models, version) {
+  const question = JSON.stringify([version, models.map((each) => [each.name, each.bytes])]);
+  const [answer, setAnswer] = useState({});
+  // One at a time, also across versions: the peer may take many seconds to read a model for the first time.
+  const asking = useRef(Promise.resolve());
+  useEffect(() => {
+    let wanted = true;
+    const verdicts = new Map();
+    const ask = async (model) => {
+      const { fits } = await post("/page/fits", { model }).then((response) => response.json()).catch(() => ({}));
+      if (wanted) setAnswer({ question, verdicts: verdicts.set(model, fits) });
+    };
+    for (const { name } of models) asking.current = asking.current.then(() => wanted && ask(name));
+    return () => (wanted = false);
+  }, [question]);
+  return answer.question === question ? answer.verdicts : new Map();
+}
+
+/** Whether a held model fits: as it was `planned`, or else by the estimate. */
+function fit({ fits, in_doubt: doubt }, planned) {
+  if (planned == null && doubt) return fits ? "probably" : "probably not";
+  const verdict = planned ?? fits;
+  return verdict == null ? none : verdict ? "yes" : "no";
 }
 
 export function Library({ listing, sites, jobs }) {
@@ -61,7 +91,7 @@ export function Library({ listing, sites, jobs }) {
   const catalog = (listing.catalog ?? []).filter((each) => matches(each.name, each.model) && !held.some((other) => other.name === each.model && other.sites.length > 0));
   const fitting = catalog.filter((each) => each.fits_as).sort((a, b) => b.bytes - a.bytes);
   const larger = catalog.filter((each) => !each.fits_as && !each.needs_pytorch).sort((a, b) => a.bytes - b.bytes);
-  const title = (each) => html`<b>${each.fits_as || each.name}</b> <small>${each.model}</small>`;
+  const title = (each) => html`<b>${each.fits_as || each.name}</b> <small>${each.model}${each.in_doubt && "; a close case, so check the fit"}</small>`;
 
   return html`<section id="start" aria-labelledby="start-title">
       <h2 id="start-title">Start a model</h2>
@@ -88,7 +118,7 @@ export function Library({ listing, sites, jobs }) {
           html`<b>${each.name}</b>`,
           each.bytes ? bytes(each.bytes) : none,
           [...each.sites, ...each.partly.map((site) => `${site} (part)`)].join(", "),
-          each.fits == null ? none : each.fits ? "yes" : "no",
+          fit(each, listing.planned.get(each.name)),
           each.jobs.length ? html`<${State} of=${condition(jobs.find(({ job }) => job === each.jobs[0].id) ?? each.jobs[0])} />` : each.needs_pytorch ? "needs PyTorch" : starter(each.name),
         ] }))} />`}
     </section>
