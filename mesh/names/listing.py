@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 #: Memory that a model needs for each byte of its weights: KV caches and buffers come on top.
 OVERHEAD: Final = 1.15
+#: The KV cache and buffers of the catalog's smallest models, for which `OVERHEAD` is far too little.
+_LEAST_EXTRA_BYTES: Final = 128 << 20
 #: A model's memory lies between its size over this factor, and its size times the factor plus these bytes. The planner
 #: may change the dtype, and the KV cache and buffers of a small model can be larger than its weights.
 _DOUBT_FACTOR, _DOUBT_BYTES = 2, 1 << 30
@@ -109,14 +111,18 @@ def to_plan(listed: Mapping[str, Any], known: Mapping[str, Any]) -> list[dict[st
     return [row for row in listed["models"] if row["in_doubt"] and own & {*row["sites"]} and not row["needs_pytorch"]]
 
 
+def _needed_bytes(weight_bytes: int) -> float:
+    return max(weight_bytes * OVERHEAD, weight_bytes + _LEAST_EXTRA_BYTES)
+
+
 def _offered(entry: CatalogEntry, free_bytes: int, *, has_pytorch: bool) -> dict[str, Any]:
     """Describe a catalog entry. `fits_as` names its largest variant that runs, of `fits_bytes`, or is empty."""
     name, full_bytes, quantised_bytes = entry.names[0], entry.size_bytes(), entry.quantised_bytes(Q4)
     runs_whole = has_pytorch or not entry.pytorch
     fits_as, fits_bytes = "", 0
-    if runs_whole and full_bytes * OVERHEAD <= free_bytes:
+    if runs_whole and _needed_bytes(full_bytes) <= free_bytes:
         fits_as, fits_bytes = name, full_bytes
-    elif entry.gguf and quantised_bytes * OVERHEAD <= free_bytes:
+    elif entry.gguf and _needed_bytes(quantised_bytes) <= free_bytes:
         fits_as, fits_bytes = entry.name_as(Q4), quantised_bytes
     return {
         "name": name,

@@ -30,9 +30,11 @@ def test_a_size_alone_decides_only_a_clear_case(size, free, said):
     assert [_held_fit(row) for row in listing((), held(a=size), *free)["models"]] == [said]
 
 
-def test_the_catalog_promises_no_close_case():
-    (small,) = (each for each in listing((), {}, 160 * MIB)["catalog"] if each["fits_as"])
-    assert _fit(small) == "probably as smollm2:135m-q4_k_m"
+@pytest.mark.parametrize(
+    ("free", "said"), [(160 * MIB, "no"), (256 * MIB, "probably as smollm2:135m-q4_k_m"), (2 * GIB, "yes")]
+)
+def test_the_catalog_counts_a_small_models_cache_and_promises_no_close_case(free, said):
+    assert [_fit(each) for each in listing((), {}, free)["catalog"] if each["name"] == "smollm2:135m"] == [said]
 
 
 def test_only_the_peers_own_models_are_planned():
