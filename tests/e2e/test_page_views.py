@@ -373,3 +373,28 @@ def test_a_page_whose_peer_is_gone_promises_nothing_and_says_how_old_it_is(brows
         expect(tab.view.locator(".stale")).to_contain_text(re.compile(r"is from [1-9][\d.]* s ago"))
         expect(tab.view.locator(".sites .state")).to_have_text(["unknown"] * 3)
         assert "online" not in tab.text("#mesh")
+
+
+def test_a_forecast_follows_the_mesh_and_forgets_a_site_that_is_gone(visit):
+    peer, tab = visit()
+    tab.show("Mesh")
+    losses = tab.view.locator("#losses")
+    forecast = losses.locator("[aria-live]")
+
+    def lose(*sites):
+        peer.publish("members", {site: "dead" if site in sites else "alive" for site in peer.sites})
+        expect(losses.get_by_role("group").get_by_role("button")).to_have_count(4 - len(sites))
+
+    losses.get_by_role("button", name="london").click()
+    expect(forecast).to_contain_text("forecast 1 without london")
+    peer.publish("jobs", [peer.jobs[0] | {"epoch": 2}])
+    expect(forecast).to_contain_text("forecast 2 without london")
+    losses.get_by_role("button", name="virginia").click()
+    expect(forecast).to_contain_text("forecast 3 without london and virginia")
+    lose("london")
+    expect(forecast).to_contain_text("forecast 4 without virginia")
+    lose("london", "virginia")
+    expect(forecast).to_be_empty()
+    lose()
+    expect(losses.get_by_role("button", pressed=True)).to_have_count(0)
+    expect(forecast).to_be_empty()

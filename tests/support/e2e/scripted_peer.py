@@ -3,6 +3,7 @@
 import json
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import parse_qs
 
 from mesh.daemon.dashboard.files import StaticFiles
 from mesh.names.listing import listing
@@ -18,7 +19,7 @@ class ScriptedPeer(ThreadingHTTPServer):
     """
 
     daemon_threads = True
-    vision_elements = 0
+    vision_elements = forecasts = 0
 
     def __init__(self, sites=("frankfurt", "london", "virginia"), model="Qwen/Qwen3-32B"):
         super().__init__(("127.0.0.1", 0), _Handler)
@@ -114,6 +115,13 @@ class ScriptedPeer(ThreadingHTTPServer):
             "links": [{"from": source, "to": target, "seconds": seconds} for source, target, seconds in hops],
         }
 
+    def loss(self, lost):
+        """The forecast for these sites, whose reason tells how many were asked for so far."""
+        self.forecasts += 1
+        job = {"job": self.jobs[0]["job"], "ring_after": None, "tokens_per_s": [7.1, 0]}
+        why = f"forecast {self.forecasts} without {' and '.join(lost)}"
+        return {"lost": lost, "jobs": [{**job, "why": why}], "tokens_per_s": job["tokens_per_s"]}
+
     def models(self):
         model = {"name": f"{self.model}-Held", "total_bytes": 9 * GIB}
         held = [{"site": site, "models": [{**model, "whole": site == self.sites[0]}]} for site in self.sites]
@@ -146,6 +154,8 @@ class _Handler(BaseHTTPRequestHandler):
             self.follow()
         elif name == "models":
             self.document(peer.models())
+        elif name.startswith("losses?"):
+            self.document([peer.loss(parse_qs(name.partition("?")[2]).get("lose", [peer.sites[1]]))])
         elif name == "site":
             self.document({"may_pause": True, "may_invite": False, "issuer": peer.sites[0]})
         elif name == "usage":

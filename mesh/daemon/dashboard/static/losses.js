@@ -1,44 +1,48 @@
 // What losing a site or two would do to the jobs, as the planner would then plan them. Nothing is touched.
-import { html, useRef, useState } from "/page/vendor/htm-preact.js";
+import { html, useEffect, useState } from "/page/vendor/htm-preact.js";
 import { request } from "/page/live.js";
 import { Layers } from "/page/rings.js";
-import { Table, called, none, perSecond } from "/page/words.js";
+import { Table, called, ended, none, perSecond } from "/page/words.js";
 
 const rates = ([before, after]) => (perSecond(before) === perSecond(after) ? perSecond(before) : `${perSecond(before)} → ${perSecond(after)}`);
 
-export function Losses({ sites, jobs }) {
-  const [lost, setLost] = useState([]);
-  const [result, setResult] = useState({});
-  const latest = useRef(0);
-  const there = sites.filter((each) => !["offline", "asleep", "waking"].includes(each.state)).map((each) => each.site);
-  const name = (id) => called(jobs.find((each) => each.job === id) || { names: [], model: id });
+/** The `loss` of these sites, without any the `ranked` losses of one, and for null nothing. It is asked anew for each `version` of the mesh. */
+function useForecast(lost, version) {
+  const question = JSON.stringify([lost, version]);
+  const [answer, setAnswer] = useState({});
+  useEffect(() => {
+    if (!lost) return;
+    let wanted = true;
+    request(`/page/losses?${new URLSearchParams(lost.map((site) => ["lose", site]))}`).then((response) => response.json())
+      .then((losses) => (lost.length ? { loss: losses[0] } : { ranked: losses }), (error) => ({ error: error.message }))
+      .then((found) => wanted && setAnswer({ question, ...found }));
+    return () => {
+      wanted = false;
+      setAnswer({});
+    };
+  }, [question]);
+  return answer.question === question ? answer : { busy: Boolean(lost) };
+}
 
-  /** Ask for the loss of these sites, or of every one. An answer that came too late is dropped. */
-  const look = async (names) => {
-    const now = ++latest.current;
-    setLost(names);
-    setResult({ busy: true });
-    try {
-      const query = new URLSearchParams(names.map((site) => ["lose", site]));
-      const losses = await (await request(`/page/losses?${query}`)).json();
-      if (now === latest.current) setResult(names.length ? { loss: losses[0] } : { ranked: losses });
-    } catch (error) {
-      if (now === latest.current) setResult({ error: error.message });
-    }
-  };
-  const toggle = (site) => {
-    const names = lost.includes(site) ? lost.filter((each) => each !== site) : [...lost, site];
-    if (names.length) return look(names);
-    latest.current++;
-    setLost([]);
-    setResult({});
-  };
+export function Losses({ sites, jobs }) {
+  const [chosen, setChosen] = useState([]);
+  /** How often the reader has asked for the ranking since choosing sites. */
+  const [rankings, setRankings] = useState(0);
+  const there = sites.filter((each) => !["offline", "asleep", "waking"].includes(each.state)).map((each) => each.site);
+  // A site that is gone has no button, and is not chosen when it returns.
+  const lost = chosen.filter((site) => there.includes(site));
+  useEffect(() => setChosen((former) => former.filter((site) => there.includes(site))), [there.join(" ")]);
+  const placed = jobs.filter((job) => !ended(job)).map((job) => [job.job, job.epoch, job.state, Object.keys(job.held)]);
+  const result = useForecast(lost.length || rankings ? lost : null, [there, placed, rankings]);
+  const name = (id) => called(jobs.find((each) => each.job === id) || { names: [], model: id });
+  const look = (names) => (setChosen(names), setRankings(0));
+  const toggle = (site) => look(lost.includes(site) ? lost.filter((each) => each !== site) : [...lost, site]);
   return html`<section id="losses" aria-labelledby="losses-title">
     <h2 id="losses-title">What if</h2>
     <div class="row" role="group" aria-label="Sites to lose">
       <span class="quiet">these sites were lost:</span>
       ${there.map((site) => html`<button key=${site} type="button" aria-pressed=${lost.includes(site)} onClick=${() => toggle(site)}>${site}</button>`)}
-      <button type="button" onClick=${() => look([])}>Rank all</button>
+      <button type="button" onClick=${() => (setChosen([]), setRankings(rankings + 1))}>Rank all</button>
     </div>
     <div aria-live="polite">
       ${result.busy && html`<p class="quiet">Planning.</p>`}
