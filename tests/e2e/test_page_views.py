@@ -398,3 +398,24 @@ def test_a_forecast_follows_the_mesh_and_forgets_a_site_that_is_gone(visit):
     lose()
     expect(losses.get_by_role("button", pressed=True)).to_have_count(0)
     expect(forecast).to_be_empty()
+
+
+def test_each_chat_has_its_own_answer_to_wait_for_and_to_stop(visit):
+    peer, tab = visit()
+    message, footer = tab.view.get_by_label("Message"), tab.view.locator(".turn.assistant small")
+    peer.may_end.clear()
+    for question in ("First", "Second"):
+        tab.view.get_by_role("button", name="New chat").click()
+        message.press("Escape")
+        message.fill(question)
+        message.press("Enter")
+        expect(tab.view.locator(".turn.user")).to_have_text(question)
+        expect(tab.view.locator(".markdown")).to_have_text("Hello.")
+    message.press("Escape")
+    expect(footer).to_contain_text("stopped")
+    tab.view.get_by_role("button", name="First", exact=True).click()
+    expect(tab.view.get_by_role("button", name="Stop")).to_be_visible()
+    expect(tab.view.locator("#ring .total")).to_be_visible()
+    peer.may_end.set()
+    expect(tab.view.get_by_role("button", name="Retry")).to_be_visible()
+    expect(footer).not_to_contain_text("stopped")

@@ -37,6 +37,12 @@ function better(former, answer) {
   return former.finish || length(former) > length(answer) ? former : answer;
 }
 
+/** A state with a value for each conversation, by its id. */
+function useEach() {
+  const [values, setValues] = useState(new Map());
+  return [values, (id, value) => setValues((former) => new Map(former).set(id, value))];
+}
+
 /** `wanted` is the id of a job that another view has chosen, and `want` clears it. A peer that is `gone` takes no message. */
 export function Chat({ hidden, gone, jobs, details, loads, sites, wanted, want }) {
   const store = useConversations();
@@ -45,12 +51,13 @@ export function Chat({ hidden, gone, jobs, details, loads, sites, wanted, want }
   /** The images of the next message, and the error of the last attempt to add some. */
   const [images, setImages] = useDraft("images", []);
   const [imageError, setImageError] = useState("");
-  /** The `answer` that is being generated, the {id} of its conversation and of its `exchange`, and the `controller` that aborts it. */
-  const [running, setRunning] = useState(null);
+  /** The `answer` that is being generated, the id of its `exchange`, and the `controller` that aborts it. */
+  const [runs, setRunning] = useEach();
   /** The `error` of the last retry, if its `exchange` has kept its former answer. */
-  const [failed, setFailed] = useState({});
-  /** The passes through the ring of the last answer: {id} of its conversation, `job` and `passes`. */
-  const [traced, setTraced] = useState({});
+  const [failures, setFailed] = useEach();
+  /** The `passes` through the ring of the last answer, and its `job`. */
+  const [traces, setTraced] = useEach();
+  const [running, failed, traced] = [runs, failures, traces].map((each) => each.get(current.id));
   /** What is shown in place of the log on a narrow screen: "conversations" or "ring". */
   const [panel, setPanel] = useState("");
   const [settings, setSettings] = useState(false);
@@ -68,7 +75,7 @@ export function Chat({ hidden, gone, jobs, details, loads, sites, wanted, want }
   const named = served.filter((each) => called(each) === current.model);
   const job = served.find((each) => each.job === wanted) ?? [...named, ...served.filter((each) => each.state === "ready"), ...served][0];
   const rings = ringsOf(job, details[job?.job]?.plan);
-  const busy = running?.id === current.id;
+  const busy = Boolean(running);
   const readsImages = details[job?.job]?.plan?.model?.vision_elements > 0;
   const attach = async (files) => {
     for (const file of files) {
@@ -82,12 +89,12 @@ export function Chat({ hidden, gone, jobs, details, loads, sites, wanted, want }
     const model = called(job);
     let [latest, passes] = [{ content: "", reasoning: "", model }, []];
     const draw = () => {
-      setRunning({ id: current.id, exchange: exchange.id, answer: latest, controller });
-      setTraced({ id: current.id, job: job.job, passes });
+      setRunning(current.id, { exchange: exchange.id, answer: latest, controller });
+      setTraced(current.id, { job: job.job, passes });
     };
     const save = () => store.saveExchange(exchange, model, (former) => {
       const kept = better(former, latest);
-      setFailed(kept === latest ? {} : { exchange: `${current.id} ${exchange.id}`, error: latest.error });
+      setFailed(current.id, kept === latest ? null : { exchange: exchange.id, error: latest.error });
       return kept;
     });
     following.current = true;
@@ -110,7 +117,7 @@ export function Chat({ hidden, gone, jobs, details, loads, sites, wanted, want }
     for (const update of updates) update.cancel();
     save();
     draw();
-    setRunning(null);
+    setRunning(current.id, null);
   };
   const send = (event) => {
     event.preventDefault();
@@ -135,7 +142,7 @@ export function Chat({ hidden, gone, jobs, details, loads, sites, wanted, want }
   const toggle = (name, label) => html`<button type="button" class="toggle-${name}" aria-expanded=${panel === name} aria-controls=${name} onClick=${() => setPanel(panel === name ? "" : name)}>${label}</button>`;
 
   return html`<section id="chat" class=${panel && `with-${panel}`} hidden=${hidden} aria-label="Chat">
-    <${Conversations} ...${{ store, running, show }} />
+    <${Conversations} ...${{ store, runs, show }} />
     <div class="toolbar">
       <label class="picker"><span aria-hidden="true">${job ? called(job) : "No model"}</span>
         <select aria-label="Model" value=${job?.job} disabled=${!job} onChange=${(event) => want(event.target.value)}>
@@ -157,7 +164,7 @@ export function Chat({ hidden, gone, jobs, details, loads, sites, wanted, want }
       ${current.exchanges.map((each, i) => {
         const last = i === current.exchanges.length - 1;
         const [key, grows] = [`${current.id} ${each.id}`, busy && running.exchange === each.id];
-        const shown = grows ? running.answer : failed.exchange === key && failed.error ? { ...each.answer, error: failed.error } : each.answer;
+        const shown = grows ? running.answer : failed?.exchange === each.id && failed.error ? { ...each.answer, error: failed.error } : each.answer;
         return html`<${Exchange} key=${key} ...${each} answer=${shown} busy=${grows} again=${last && job && !running && !gone && again} />`;
       })}
       ${current.exchanges.length === 0 && html`<${Welcome} ...${{ job, rings }} />`}
@@ -184,18 +191,18 @@ export function Chat({ hidden, gone, jobs, details, loads, sites, wanted, want }
       </div>
       <small>The sites that hold the model's layers can read what you write.</small>
     </form>
-    ${!hidden && html`<${Ring} rings=${rings} passes=${traced.id === current.id && traced.job === job?.job ? traced.passes : []} sites=${sites} running=${running?.controller} />`}
+    ${!hidden && html`<${Ring} rings=${rings} passes=${traced && traced.job === job?.job ? traced.passes : []} sites=${sites} running=${running?.controller} />`}
   </section>`;
 }
 
-function Conversations({ store, running, show }) {
+function Conversations({ store, runs, show }) {
   return html`<aside id="conversations" aria-label="Chats">
     <button type="button" onClick=${() => show(store.begin)}>New chat</button>
     <ul>${store.all.map(({ id, system, exchanges }) => {
       const title = shortened(exchanges[0]?.question ?? system, 44).replace(/\s+\S{0,12}…$/, "…");
       return html`<li key=${id} class=${id === store.current.id ? "chosen" : ""}>
         <button type="button" class="title" aria-current=${id === store.current.id} onClick=${() => show(() => store.open(id))}>${title}</button>
-        ${running?.id !== id && html`<${Confirm} label=${`Delete the chat ${title}`} verb="Delete" act=${() => store.remove(id)}>×</${Confirm}>`}
+        ${!runs.get(id) && html`<${Confirm} label=${`Delete the chat ${title}`} verb="Delete" act=${() => store.remove(id)}>×</${Confirm}>`}
       </li>`;
     })}</ul>
     ${store.unreadable > 0 && html`<p class="error">${store.unreadable} stored ${store.unreadable > 1 ? "chats are" : "chat is"} damaged or of a later release, and left untouched.</p>`}
