@@ -419,3 +419,29 @@ def test_each_chat_has_its_own_answer_to_wait_for_and_to_stop(visit):
     peer.may_end.set()
     expect(tab.view.get_by_role("button", name="Retry")).to_be_visible()
     expect(footer).not_to_contain_text("stopped")
+
+
+#: The boxes of the lines that an element's text takes.
+LINES = """(each) => {
+  const range = new Range();
+  range.selectNodeContents(each);
+  return [...range.getClientRects()].filter((box) => box.width > 0).map((box) => box.toJSON());
+}"""
+
+
+def test_an_answer_keeps_its_sources_its_direction_and_the_words_of_its_table(visit):
+    peer, tab = visit(width=390, height=844)
+    arabic, words = "مرحبا بالعالم", ("Internationalisation", "Interoperability", "Maintainability", "Responsiveness")
+    sources = ["[1]: https://example.com/paper", "[2]: javascript:alert(1)", "[^3]: Wikipedia"]
+    table = ["|".join(words), "|".join("-" * 4), "|".join(words)]
+    blocks = ["See [1].", f"`pip` {arabic}", f"- {arabic}", f"> {arabic}", "\n".join(table), "\n".join(sources)]
+    peer.answer = [{"content": "\n\n".join(blocks)}]
+    answer = say(tab, f"{arabic}\n{'Hello ' * 5}")
+    expect(answer.locator(".verbatim")).to_have_text(sources)
+    assert [each.get_attribute("href") for each in answer.locator("a").all()] == ["https://example.com/paper"] * 2
+    shown = answer.locator(".markdown > *, code").evaluate_all("(all) => all.map((each) => each.matches(':dir(rtl)'))")
+    assert shown == [False, True, False, True, True, *[False] * 4]
+    first, *_, second = tab.view.locator(".turn.user .verbatim").evaluate(LINES)
+    assert first["left"] > second["left"] and first["right"] == pytest.approx(second["right"], abs=1)
+    assert [len(cell.evaluate(LINES)) for cell in answer.locator("th, td").all()] == [1] * 8
+    assert tab.view.get_by_role("log").evaluate("(log) => log.scrollWidth === log.clientWidth")
