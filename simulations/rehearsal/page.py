@@ -19,7 +19,7 @@ from simulations.rehearsal.observations import ObservedRequest
 from simulations.rehearsal.outcomes import FaultOutcome, is_passing
 from simulations.rehearsal.report import BROKEN_RULES, DrillReport, advised_once, impact_lines, violation_line
 from simulations.rehearsal.sweep_report import HEAD, SweepReport, SweepRow, cells
-from simulations.rehearsal.words import clock_time, counted, figure, listed, serving, span
+from simulations.rehearsal.words import clock_time, counted, figure, listed, serving, span, written
 from topology.scenario import Metric
 from topology.units import format_bytes
 
@@ -41,6 +41,13 @@ rect { fill: currentColor; shape-rendering: crispEdges } .fault { fill: var(--ba
 .sweep td { padding-block: .35rem } .sweep td:nth-child(2) { white-space: nowrap; min-width: 7rem }
 .meter { height: 4px; background: var(--ink) } summary { cursor: pointer; font-weight: 600 }
 details { border-bottom: 1px solid var(--line); padding: .5rem 0 } details h2 { font-size: 1rem }
+@media (max-width: 46rem) {
+  .sweep, .sweep tbody { display: block; overflow-wrap: anywhere }
+  .sweep tr:first-child, .sweep td:empty { display: none }
+  .sweep tr { display: flex; flex-wrap: wrap }
+  .sweep td:first-child { flex: 100%; white-space: normal; font-weight: 600 }
+  .sweep td + td::before { content: attr(data-title); display: block; font-size: .8em; opacity: .75 }
+}
 """
 #: The left and the right edge of the timeline's plots, and the height of one plot.
 _LEFT, _RIGHT, _PLOT = 150, 970, 90
@@ -69,7 +76,8 @@ def sweep_page(sweep: SweepReport) -> str:
     )
     table = f'<div class="wide"><table class="sweep"><tr>{head}{rows}</table></div>'
     legend = (
-        "<p>The worst loss is first. The pause is the longest of any load, and the rate is that during the loss.</p>"
+        "<p>The worst loss is first: by missed expectations, then by the requests that failed or were left out. "
+        "The pause is the longest of any load, and the rate is that during the loss.</p>"
     )
     body = f"{_heading(sweep)}{table}{legend}<h2>Each loss</h2>{drills}<h2>Assumed</h2>{_list(sweep.assumptions)}"
     return _document(sweep.title, body)
@@ -83,14 +91,15 @@ def _title(row: SweepRow) -> str:
 def _sweep_row(row: SweepRow, number: int, longest_s: float) -> str:
     lost, pause, failed, rate, verdict, notes = map(escape, cells(row))
     meter = f'<div class="meter" style="width: {100 * (row.pause_s or 0.0) / longest_s:.0f}%"></div>'
-    return (
-        f'<tr><td><a href="#row{number}">{lost}</a><td>{pause}{meter}<td>{failed}<td>{rate}'
-        f'<td class="{"good" if row.passed else "bad"}">{verdict}<td>{notes}'
-    )
+    verdict = f'<span class="{"good" if row.passed else "bad"}">{verdict}</span>'
+    contents = f'<a href="#row{number}">{lost}</a>', pause + meter, failed, rate, verdict, notes
+    return "<tr>" + "".join(f'<td data-title="{title}">{each}' for title, each in zip(HEAD, contents, strict=True))
 
 
 def _heading(report: DrillReport | SweepReport) -> str:
-    return f"<h1>{escape(report.title)}</h1><p><b>{escape(report.summary)}</b></p>"
+    jobs = (job for job in report.scenario.jobs if job.constraints)
+    constraints = _list(f"The constraints of {job.name}: {written(job.constraints)}" for job in jobs)
+    return f"<h1>{escape(report.title)}</h1><p><b>{escape(report.summary)}</b></p>{constraints}"
 
 
 def _document(title: str, body: str) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
@@ -10,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple
 
 from simulations.rehearsal import figures
-from simulations.rehearsal.words import counted, listed
+from simulations.rehearsal.words import counted, listed, written
 from topology.constraints import DEVICE, REGION, SITE, Constraints
 from topology.errors import TopologyError
 from topology.plan import Plan
@@ -43,10 +42,10 @@ class JobChange:
     enlarged: Collection[str] = ()
 
     def __str__(self) -> str:
-        parts = [f"{_written(self.keys)} for {self.job}"] if self.keys else []
+        parts = [f"{written(self.keys)} for {self.job}"] if self.keys else []
         if self.constraints:
             whose = "its constraints" if self.keys else f"the constraints of {self.job}"
-            parts.append(f"{_written(self.constraints)} in {whose}")
+            parts.append(f"{written(self.constraints)} in {whose}")
         if self.sharing:
             parts.append(f"spare_weights = true at {', '.join(self.sharing)}")
         if self.enlarged:
@@ -245,7 +244,3 @@ class JobPredictor:
 
 def _slowest_rate(plan: Plan) -> float:
     return min([plan.predicted.tokens_per_s, *(1e3 / replica.token_ms for replica in plan.replicas)])
-
-
-def _written(settings: Mapping[str, Any]) -> str:
-    return ", ".join(f"{key} = {json.dumps(value)}" for key, value in settings.items())

@@ -65,8 +65,8 @@ class SweepReport:
 
     Attributes:
         seed: The seed that repeats it.
-        rows: One for each loss. Those that miss an expectation come first, and then it goes by failed requests, by the
-            pause and by the rate.
+        rows: One for each loss. Those that miss an expectation come first, and then it goes by the requests that
+            failed or were left out, by the pause and by the rate.
         scenario: What all rows share. Its one fault has their time and length.
     """
 
@@ -186,8 +186,9 @@ def worst_first(rows: Iterable[SweepRow]) -> tuple[SweepRow, ...]:
 
     def badness(row: SweepRow) -> tuple[bool, int, float, float]:
         # Rows that differ only by jitter keep their order.
-        pause_s, rate = round(row.pause_s or 0.0, 1), round(row.tokens_per_s or math.inf, 1)
-        return not row.passed, row.failed_requests, pause_s, -rate
+        pause_s, rate = round(row.pause_s or 0.0, 1), round(row.tokens_per_s or 0.0, 1)
+        # A request that is left out is not the job's fault, but its user has got no answer either.
+        return not row.passed, row.failed_requests + row.left_out, pause_s, -rate
 
     return tuple(sorted(rows, key=badness, reverse=True))
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby
-from typing import Final
+from typing import Any, Final
 
 from simulations.rehearsal.observations import ObservedJob
 from topology.plan import Plan, Stage
@@ -46,6 +47,11 @@ def listed(names: Iterable[str]) -> str:
     ordered = sorted(names)
     more = f" and {len(ordered) - _LISTED} more" if len(ordered) > _LISTED else ""
     return ", ".join(ordered[:_LISTED]) + more
+
+
+def written(settings: Mapping[str, Any]) -> str:
+    """Settings as a scenario file has them: `replicas = 2, survive = "site"`."""
+    return ", ".join(f"{key} = {json.dumps(value)}" for key, value in settings.items())
 
 
 def described(fault: TimedFault) -> str:

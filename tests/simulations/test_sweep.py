@@ -14,11 +14,13 @@ import pytest
 import simulations
 from mesh.cli.site import drill
 from mesh.errors import ConfigError
+from simulations.rehearsal.command import _constrained
 from simulations.rehearsal.dictionaries import SweepReportDict
 from simulations.rehearsal.observations import Observations, ObservedJob, ObservedRequest, Violation
 from simulations.rehearsal.page import sweep_page
 from simulations.rehearsal.single_losses import SingleLoss, losing, single_losses, with_one_loss
 from simulations.rehearsal.sweep_report import row_of, worst_first
+from tests.support.e2e.browser import chromium
 from topology import partition
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "three-regions.toml"
@@ -98,6 +100,37 @@ def test_a_broken_invariant_is_shown_everywhere_and_fails_nothing():
     assert "0:03  <b>a obeyed an old epoch (epochs)." in str(report)
     assert report.to_dict()["violations"] == [report.violations[0]._asdict()]
     assert "&lt;b&gt;a obeyed" in sweep_page(sweep)
+
+
+@pytest.mark.parametrize("returns", [False, True], ids=["for good", "for a while"])
+def test_losing_the_only_site_with_clients_is_worse_than_a_pause(returns):
+    fault = {"at": "2 s", "lose": "home", **({"for": "2 s"} if returns else {})}
+    sweep = swept_both(simulations.build_scenario(document(faults=[fault], expect={})))
+    assert [(row.loss.target, row.left_out > 0) for row in sweep.rows] == [("home", True), ("fast", False)]
+    assert sweep.rows[0].has_clients == returns and sweep.rows[1].pause_s > (sweep.rows[0].pause_s or 0)
+
+
+def swept_both(scenario):
+    """The sweep of both sites. One request waits for 1.5 s during the loss, and a later one does not."""
+    scenario = with_one_loss(scenario)
+    requests = [ObservedRequest("<i>chat", 2.6, [4.1, 4.2], 4.2), ObservedRequest("<i>chat", 5, [5.1, 5.2], 5.2)]
+    seen = Observations(requests, [serving(scenario)], ended_s=6)
+    losses = (SingleLoss(site, "site", (site,)) for site in ("fast", "home"))
+    rows = [row_of(loss, losing(scenario, loss), seen, 0) for loss in losses]
+    return simulations.SweepReport(0, worst_first(rows), scenario)
+
+
+def test_the_page_names_the_constraints_and_has_its_verdicts_on_a_phones_screen():
+    sweep = swept_both(_constrained(simulations.build_scenario(document()), {"context": 512}))
+    with chromium() as browser:
+        view = browser.new_page(viewport={"width": 360, "height": 800})
+        view.set_content(sweep_page(sweep))
+        assert view.locator("body > ul").first.inner_text() == "The constraints of <i>chat: context = 512"
+        verdicts = view.locator(".sweep :is(.good, .bad)")
+        assert verdicts.all_inner_texts() == ["FAIL longest_pause", "pass"]
+        boxes = [cell.bounding_box() for cell in view.locator(".sweep td:visible").all()]
+        assert max(box["x"] + box["width"] for box in boxes) <= 360
+        assert view.evaluate("document.documentElement.scrollWidth") == 360
 
 
 @pytest.mark.long
