@@ -445,3 +445,13 @@ def test_an_answer_keeps_its_sources_its_direction_and_the_words_of_its_table(vi
     assert first["left"] > second["left"] and first["right"] == pytest.approx(second["right"], abs=1)
     assert [len(cell.evaluate(LINES)) for cell in answer.locator("th, td").all()] == [1] * 8
     assert tab.view.get_by_role("log").evaluate("(log) => log.scrollWidth === log.clientWidth")
+
+
+def test_a_colour_of_the_requests_means_one_thing(visit):
+    _, tab = visit()
+    tab.show("Activity")
+    tab.view.locator(".requests").get_by_role("button").click()
+    expect(tab.view.locator(".waterfall i")).to_have_count(6)
+    colours = "(all) => all.map((each) => getComputedStyle(each).backgroundColor)"
+    key, parts = (set(tab.view.locator(f"{place} i").evaluate_all(colours)) for place in (".key", ".waterfall"))
+    assert (len(key), len(parts), key & parts) == (3, 2, set())

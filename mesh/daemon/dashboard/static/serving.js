@@ -40,14 +40,14 @@ function Timeline({ of }) {
   </div>`;
 }
 
-/** What a request's time was spent on, in the order of the ring: [what, seconds, class]. */
+/** What a request's time was spent on, in the order of the ring: [what, seconds, class]. The key's colours mean other things, but for a `gap`. */
 function parts(of) {
-  const found = [["waiting for KV cache", of.queued_s, "gap"]];
+  const found = [["waiting for KV cache", of.queued_s, "waiting"]];
   for (const stage of of.stages) {
-    found.push([`${stage.device}: waiting for its turn`, stage.waiting_s, "gap"]);
-    found.push([`${stage.device}: model`, stage.compute_s, "rest"]);
-    found.push([`${stage.device}: between the stage's devices`, stage.network_s, "first"]);
-    for (const link of of.links) if (link.from === stage.device) found.push([`${link.from} → ${link.to}`, link.seconds, "first"]);
+    found.push([`${stage.device}: waiting for its turn`, stage.waiting_s, "waiting"]);
+    found.push([`${stage.device}: model`, stage.compute_s, "computing"]);
+    found.push([`${stage.device}: between the stage's devices`, stage.network_s, "travel"]);
+    for (const link of of.links) if (link.from === stage.device) found.push([`${link.from} → ${link.to}`, link.seconds, "travel"]);
   }
   for (const pause of of.pauses) found.push([`recovery, ${seconds(pause.after_s)} after the start${pause.cause ? `: ${pause.cause}` : ""}`, pause.seconds, "gap"]);
   return found.filter(([, value]) => value >= 0.0005);
