@@ -455,3 +455,21 @@ def test_a_colour_of_the_requests_means_one_thing(visit):
     colours = "(all) => all.map((each) => getComputedStyle(each).backgroundColor)"
     key, parts = (set(tab.view.locator(f"{place} i").evaluate_all(colours)) for place in (".key", ".waterfall"))
     assert (len(key), len(parts), key & parts) == (3, 2, set())
+
+
+def test_a_site_keeps_its_colour_when_others_join(visit):
+    peer, tab = visit()
+    tab.show("Mesh")
+    dots, colours = (
+        tab.view.locator(".sites .dot"),
+        "(all) => all.map((each) => getComputedStyle(each).backgroundColor)",
+    )
+    expect(dots).to_have_count(3)
+    before = dots.evaluate_all(colours)
+    peer.publish("members", dict.fromkeys((*"abcde", *peer.sites), "alive"))
+    expect(dots).to_have_count(8)
+    after = dots.evaluate_all(colours)
+    assert after[5:] == before and len(set(after)) == 8
+    tab.show("Models")
+    expect(tab.view.locator(".job .shard")).to_have_count(6)
+    assert tab.view.locator(".job .shard").evaluate_all(colours) == before * 2

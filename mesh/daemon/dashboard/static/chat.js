@@ -44,7 +44,7 @@ function useEach() {
 }
 
 /** `wanted` is the id of a job that another view has chosen, and `want` clears it. A peer that is `gone` takes no message. */
-export function Chat({ hidden, gone, jobs, details, loads, sites, wanted, want }) {
+export function Chat({ hidden, gone, jobs, details, loads, wanted, want }) {
   const store = useConversations();
   const { current } = store;
   const [text, setText] = useDraft("text", "");
@@ -171,7 +171,7 @@ export function Chat({ hidden, gone, jobs, details, loads, sites, wanted, want }
       ${gone && html`<p class="notice">This page's peer is gone, so no message can be sent. Yours stays here until it is back.</p>`}
       ${!gone && job?.condition === "degraded" && html`<div class="notice"><p><b>${called(job)}</b> answers, but is degraded.</p><${Shortfalls} job=${job} /></div>`}
       ${!gone && job && job.state !== "ready" && html`<div class="notice"><p><b>${called(job)}</b> ${condition(job) === "waiting" && job.advice ? html`cannot answer: <${Advice} ...${job.advice} />` : `is ${condition(job)}. Messages wait until it is ready.`}</p>
-        <${Progress} ...${{ job, sites, load: loads[job.job], plan: details[job.job]?.plan }} /></div>`}
+        <${Progress} ...${{ job, load: loads[job.job], plan: details[job.job]?.plan }} /></div>`}
       ${!gone && !job && current.exchanges.length > 0 && html`<p class="notice">No model is served. <a href="#models">Start one</a> to go on.</p>`}
     </div>
     <form class="composer" onSubmit=${send}>
@@ -191,7 +191,7 @@ export function Chat({ hidden, gone, jobs, details, loads, sites, wanted, want }
       </div>
       <small>The sites that hold the model's layers can read what you write.</small>
     </form>
-    ${!hidden && html`<${Ring} rings=${rings} passes=${traced && traced.job === job?.job ? traced.passes : []} sites=${sites} running=${running?.controller} />`}
+    ${!hidden && html`<${Ring} rings=${rings} passes=${traced && traced.job === job?.job ? traced.passes : []} running=${running?.controller} />`}
   </section>`;
 }
 

@@ -36,14 +36,14 @@ export function useDetails(jobs, here, receive) {
 const FAILED = 2;
 
 /** `moment` is the time that is shown. With `controls` each job has buttons, and `choose(id)` is called for the one to chat with. */
-export function Jobs({ jobs, details, sites, counts, loads, requests, moment, controls, choose }) {
+export function Jobs({ jobs, details, counts, loads, requests, moment, controls, choose }) {
   const live = jobs.filter((job) => !ended(job));
   const failed = jobs.filter((job) => job.state === "failed").slice(-FAILED).reverse();
   const former = jobs.filter((job) => ended(job) && !failed.includes(job)).reverse();
   return html`<section id="jobs" aria-labelledby="jobs-title">
     <h2 id="jobs-title" tabindex="-1">Served</h2>
     ${live.length === 0 && html`<p class="quiet">No model is served.${controls && " Start one below."}</p>`}
-    ${live.map((job) => html`<${Job} key=${job.job} ...${{ job, detail: details[job.job], sites, count: counts[job.job], load: loads[job.job], requests: requests[job.job] ?? [], moment, controls, choose }} />`)}
+    ${live.map((job) => html`<${Job} key=${job.job} ...${{ job, detail: details[job.job], count: counts[job.job], load: loads[job.job], requests: requests[job.job] ?? [], moment, controls, choose }} />`)}
     ${failed.map((job) => html`<article key=${job.job} class="job">
       <header><h3>${called(job)}</h3><${State} of=${job.state} /><small>at ${job.owner}</small></header>
       <p><${Advice} ...${job.advice ?? { reason: job.error }} /></p>
@@ -54,7 +54,7 @@ export function Jobs({ jobs, details, sites, counts, loads, requests, moment, co
   </section>`;
 }
 
-function Job({ job, detail, sites, count, load, requests, moment, controls, choose }) {
+function Job({ job, detail, count, load, requests, moment, controls, choose }) {
   /** How the request to stop it went: {pending} or {error}. */
   const [stopping, setStopping] = useState({});
   const plan = detail?.plan;
@@ -84,11 +84,11 @@ function Job({ job, detail, sites, count, load, requests, moment, controls, choo
     ${(job.as_of || age > STALE_S) && html`<p class="quiet age">These figures are from ${ago(Math.max(0, age))}.</p>`}
     ${advice?.state === job.state && html`<p><${Advice} ...${advice} /></p>`}
     ${job.state === "ready" && job.survival && !job.shortfalls?.some(({ cause }) => cause === "goal") && html`<p class="survival">${job.survival[0].toUpperCase()}${job.survival.slice(1)}.</p>`}
-    ${(job.state !== "ready" || load?.steps.length > 0) && html`<${Progress} ...${{ job, load, plan, sites }} />`}
+    ${(job.state !== "ready" || load?.steps.length > 0) && html`<${Progress} ...${{ job, load, plan }} />`}
     ${count?.context && job.state === "ready" && html`<${Speed} ...${count} />`}
     ${count && job.state === "ready" && !job.workload && html`<p class="figures">${activity(count)}${acceptance(requests)}</p>`}
     ${plan && condition(job) === "waiting" && html`<p class="quiet">Where it ran last:</p>`}
-    ${plan ? html`<${Plan} ...${{ plan, sites, rings }} excluded=${detail.left_out ?? []} />` : rings.length > 0 ? html`<${Rings} ...${{ rings, sites }} />` : html`<p class="quiet">${Object.keys(job.held).join(", ")}</p>`}
+    ${plan ? html`<${Plan} ...${{ plan, rings }} excluded=${detail.left_out ?? []} />` : rings.length > 0 ? html`<${Rings} rings=${rings} layers />` : html`<p class="quiet">${Object.keys(job.held).join(", ")}</p>`}
     ${detail?.recoveries?.length > 0 && html`<${Recoveries} of=${detail.recoveries} />`}
     <small>${job.workload || "job"} ${job.job} at ${job.owner}${job.user && `, started by ${job.user}`}</small>
   </article>`;
@@ -105,13 +105,13 @@ function activity({ rate, running, waiting, cache }) {
 }
 
 /** How far a job's weights are: in all, and at each site with its step, rate and time left. */
-export function Progress({ job, load, plan, sites }) {
+export function Progress({ job, load, plan }) {
   if (!load?.total_bytes || ["waiting", "asleep"].includes(condition(job))) return null;
   const downloading = job.state === "fetching" && load.steps.length === 0;
   const steps = downloading ? [{ site: job.owner, step: "downloading", done_bytes: load.loaded_bytes, total_bytes: load.total_bytes, rate: load.rate }] : load.steps;
   // A site without a step has not begun, or has finished and waits for the others.
   const waiting = [...new Set(plan?.stages.flatMap((stage) => stage.shards.map((shard) => shard.site)))].filter((site) => !steps.some((each) => each.site === site));
-  const row = (site, step, done, total, words) => html`<li key=${`${site} ${step}`} class=${site && colour(sites, site)}>
+  const row = (site, step, done, total, words) => html`<li key=${`${site} ${step}`} class=${site && colour(site)}>
     <span>${site ? html`<i class="dot"></i><b>${site}</b> ${step}` : step}</span>
     <progress aria-label=${`${site} ${step}`} max=${total} value=${done}></progress><small>${words}</small>
   </li>`;
@@ -147,9 +147,9 @@ function Recoveries({ of }) {
 }
 
 /** With `rings`, those are shown in place of the plan's. */
-export function Plan({ plan, sites, excluded, rings = ringsOf(null, plan) }) {
+export function Plan({ plan, excluded, rings = ringsOf(null, plan) }) {
   const { predicted } = plan;
-  return html`<${Rings} ...${{ rings, sites }} />
+  return html`<${Rings} rings=${rings} layers />
     <details><summary>Why there</summary>
       <ul>${plan.why.map((reason) => html`<li key=${reason}>${reason}</li>`)}</ul>
       ${!predicted.planned_tokens_per_s && html`<p class="quiet">Expected when it was planned: ${perSecond(predicted.tokens_per_s)} tokens/s, first token after ${seconds(predicted.first_token_ms / 1000)}.</p>`}

@@ -47,19 +47,19 @@ export function Losses({ sites, jobs }) {
     <div aria-live="polite">
       ${result.busy && html`<p class="quiet">Planning.</p>`}
       ${result.error && html`<p class="error">${result.error}</p>`}
-      ${result.loss && html`<${Loss} ...${{ of: result.loss, sites, name }} />`}
+      ${result.loss && html`<${Loss} ...${{ of: result.loss, name }} />`}
       ${result.ranked && html`<${Ranking} ...${{ of: result.ranked, name, look }} />`}
     </div>
   </section>`;
 }
 
-function Loss({ of, sites, name }) {
+function Loss({ of, name }) {
   if (!of.jobs.length) return html`<p>No job runs, so nothing would be lost.</p>`;
   return html`${of.jobs.map((job) => html`<article key=${job.job} class="job">
     <header><h3>${name(job.job)}</h3>
       ${job.ring_after ? html`<span>${job.stall_s ? `its streams would wait ${job.stall_s.toFixed(1)} s` : "would notice nothing"}</span>` : html`<span class="state bad">no longer fits</span>`}
       <span class="figures">${rates(job.tokens_per_s)} tokens/s</span></header>
-    ${job.ring_after ? html`<${Layers} stages=${job.stages_after} sites=${sites} />` : html`<p>${job.why}</p>`}
+    ${job.ring_after ? html`<${Layers} stages=${job.stages_after} />` : html`<p>${job.why}</p>`}
   </article>`)}`;
 }
 

@@ -99,7 +99,7 @@ function Graph({ sites, links, rings, chosen, choose }) {
       ${sites.filter(({ site }) => at.has(site)).map((site) => {
         const [x, y] = at.get(site.site);
         return html`<g key=${site.site} class="site ${site.state} ${site.site === chosen ? "chosen" : ""}" onClick=${() => choose(site.site)}>
-          <circle class=${colour(sites, site.site)} cx=${x} cy=${y} r=${radius} />
+          <circle class=${colour(site.site)} cx=${x} cy=${y} r=${radius} />
           <title>${site.site}</title>
           ${written.names.has(site.site) && html`<text ...${written.names.get(site.site)}>${short(site.site)}</text>`}
         </g>`;
@@ -125,7 +125,7 @@ function Sites({ here, sites, jobs, counts, chosen, choose, controls }) {
     chosen: site.site === chosen,
     cells: [
       html`<button type="button" class="name" aria-pressed=${site.site === chosen} onClick=${() => choose(site.site)}>
-        <i class="dot ${colour(sites, site.site)}"></i>${site.site}</button>${site.site === here.site && html` <small>here</small>`}`,
+        <i class="dot ${colour(site.site)}"></i>${site.site}</button>${site.site === here.site && html` <small>here</small>`}`,
       html`<${State} of=${site.state} />${since(site) && ` since ${dated(since(site))}`}${site.cause && html` <small>${site.cause}</small>`}${site.power?.awake_for && html`<br /><small>awake because ${site.power.awake_for}</small>`}`,
       html`${site.region || none}${site.price_per_hour > 0 && html`<br /><small>${amount(site.price_per_hour)} an hour</small>`}`,
       lines(site, (device) => html`${device.processor} <small>${device.name}</small><br />${speed(device)}`),

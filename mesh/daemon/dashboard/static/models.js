@@ -59,7 +59,7 @@ function fit({ fits, in_doubt: doubt }, planned) {
   return verdict == null ? none : verdict ? "yes" : "no";
 }
 
-export function Library({ listing, sites, jobs }) {
+export function Library({ listing, jobs }) {
   const [typed, setTyped] = useState("");
   const [all, setAll] = useState(false);
   /** The last action: its `model`, the `verb` while it is under way, then its `plan` or its `error`. */
@@ -106,7 +106,7 @@ export function Library({ listing, sites, jobs }) {
       <div ref=${outcome} class="outcome" aria-live="polite">
         ${action.verb && html`<p><i class="pulse"></i> ${action.verb} <b>${action.model}</b>: the peer reads the model's shape and looks for a plan.</p>`}
         ${action.error && html`<p class="error"><${Ticked} text=${action.error} /></p>`}
-        ${action.plan && html`<p><b>${action.model}</b> fits, with a context of ${action.plan.context} tokens. Nothing was started.</p><${Plan} plan=${action.plan} sites=${sites} excluded=${[]} />`}
+        ${action.plan && html`<p><b>${action.model}</b> fits, with a context of ${action.plan.context} tokens. Nothing was started.</p><${Plan} plan=${action.plan} excluded=${[]} />`}
       </div>
       ${listing.error && html`<p class="error">The list of models cannot be fetched: ${listing.error}</p>`}
     </section>

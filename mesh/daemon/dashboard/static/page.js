@@ -125,10 +125,10 @@ function Page() {
     </header>
     ${silent && !replaying && html`<p class="stale">The peer of ${now.here.site} does not answer. What you see is from ${ago(all.moment - heard.current)}.</p>`}
     <main class=${`view-${view}`}>
-      <${Chat} ...${now} gone=${silent || now.here.state === "leaving"} sites=${sitesOf(now)} hidden=${view !== "chat"} wanted=${job} want=${setJob} />
+      <${Chat} ...${now} gone=${silent || now.here.state === "leaving"} hidden=${view !== "chat"} wanted=${job} want=${setJob} />
       ${(replaying || view === "activity") && html`<${Replay} ...${{ own: own.current, played, read: (documents) => new Recording(EMPTY, take, documents) }}
         play=${(recording, moment) => setPlayed(recording ? { recording, moment } : null)} />`}
-      ${view === "models" && (replaying ? html`<${Jobs} ...${{ ...all, sites }} />` : html`<${Models} ...${{ all, sites }} choose=${setJob} />`)}
+      ${view === "models" && (replaying ? html`<${Jobs} ...${all} />` : html`<${Models} ...${{ all, sites }} choose=${setJob} />`)}
       ${view === "mesh" && html`<${Mesh} ...${{ ...all, sites, live, shownJob, showJob: setJob, chosen, choose: setSite, replaying }} />
         ${!replaying && !silent && live.length > 0 && sites.length > 1 && html`<${Losses} ...${{ sites, jobs: all.jobs }} />`}`}
       ${view === "activity" && html`<${Serving} ...${all} />${!replaying && html`<${Usage} />`}<${Events} events=${all.events} />`}
@@ -138,7 +138,7 @@ function Page() {
 
 function Models({ all, sites, choose }) {
   const listing = useListing(all.jobs, sites);
-  return html`<${Jobs} ...${{ ...all, sites, choose }} controls=${listing.may_start} /><${Library} ...${{ listing, sites, jobs: all.jobs }} />`;
+  return html`<${Jobs} ...${{ ...all, choose }} controls=${listing.may_start} /><${Library} ...${{ listing, jobs: all.jobs }} />`;
 }
 
 function Events({ events }) {

@@ -41,7 +41,7 @@ const sitesAt = (stop) => [...new Set(stop.shards.map((shard) => shard.site))].j
 
 const total = (stops) => stops.reduce((sum, stop) => sum + (stop.stage_ms ?? 0) + (stop.link_ms ?? 0), 0);
 
-export function Ring({ rings, passes, sites, running }) {
+export function Ring({ rings, passes, running }) {
   /** The number of the pass that the reader has chosen; otherwise the last one is shown. */
   const [chosen, setChosen] = useState(null);
   useEffect(() => setChosen(null), [running]);
@@ -50,21 +50,21 @@ export function Ring({ rings, passes, sites, running }) {
   return html`<aside id="ring" aria-labelledby="ring-title">
     <h2 id="ring-title">The way of a token</h2>
     ${stops.length === 0 ? html`<p class="quiet">Once a model is served, this shows the sites that each token passes.</p>` : html`
-      <${Circle} ...${{ stops, sites, pass }} />
+      <${Circle} ...${{ stops, pass }} />
       <p class="token">${pass
         ? html`<span class="quiet">${pass.number === 1 ? "the prompt, and" : "for"}</span> <samp>${shortened(pass.text.replaceAll("\n", "↵"), 40).trim() || " "}</samp>`
         : html`<span class="quiet">${stops.length > 1 ? "Each token passes these sites in turn." : stops[0].shards.length > 1 ? `${stops[0].shards.length} shards compute every layer together.` : "One device computes every layer."}</span>`}</p>
-      <ol class="way">${stops.map((stop, i) => html`<li key=${i} class=${colour(sites, stop.site)}>
+      <ol class="way">${stops.map((stop, i) => html`<li key=${i} class=${colour(stop.site)}>
         <div class="stop"><span><i class="dot"></i><b>${sitesAt(stop)}</b> <small>${stop.layers}</small></span>${pass && html`<data>${ms(stop.stage_ms)} ms</data>`}</div>
-        ${stop.shards.length > 1 && stop.shards.map((shard) => html`<div class="shards ${colour(sites, shard.site)}"><span><i class="dot"></i>shard at ${shard.site}/${shard.device}</span></div>`)}
+        ${stop.shards.length > 1 && stop.shards.map((shard) => html`<div class="shards ${colour(shard.site)}"><span><i class="dot"></i>shard at ${shard.site}/${shard.device}</span></div>`)}
         ${stops.length > 1 && html`<div class="leg"><span>${i + 1 < stops.length ? "on" : "back"} to ${stops[(i + 1) % stops.length].site}</span>${stop.link_ms != null && html`<data>${ms(stop.link_ms)} ms</data>`}</div>`}
       </li>`)}</ol>
-      ${passes.length > 1 && html`<${Passes} ...${{ rings, passes, pass, sites }} choose=${setChosen} />`}`}
+      ${passes.length > 1 && html`<${Passes} ...${{ rings, passes, pass }} choose=${setChosen} />`}`}
     <${Rings} rings=${rings} answered=${ringOf(rings, pass)} />
   </aside>`;
 }
 
-function Circle({ stops, sites, pass }) {
+function Circle({ stops, pass }) {
   const token = useRef(null);
   const trip = useRef(null);
   const degrees = (i) => (360 * i) / stops.length;
@@ -90,7 +90,7 @@ function Circle({ stops, sites, pass }) {
         <path class="arrow" d="M-4 -5 5 0 -4 5z" transform="rotate(${degrees(i + 0.5)}) translate(0 ${-RADIUS})" />
         ${stop.shards.map((shard, rank) => {
           const [cx, cy] = at(i + step * (rank - (count - 1) / 2), RADIUS);
-          return html`<circle class="shard-dot ${colour(sites, shard.site)}" ...${{ cx, cy, r: size }} />`;
+          return html`<circle class="shard-dot ${colour(shard.site)}" ...${{ cx, cy, r: size }} />`;
         })}
         ${stops.length <= NAMED && html`<text x=${nameX - 0.1 * x} y=${nameY + 4} text-anchor=${anchor}>${narrowed(sitesAt(stop), anchor === "middle" ? RADIUS * (stops.length > 4 ? 1.2 : 3) : WIDTH / 2 - Math.abs(nameX - 0.1 * x) - 8, 12)}</text>`}
       </g>`;
@@ -101,7 +101,7 @@ function Circle({ stops, sites, pass }) {
 }
 
 /** A column for each pass, stacked by stage and link. The first has the whole prompt in it, and may be scaled down. */
-function Passes({ rings, passes, pass, sites, choose }) {
+function Passes({ rings, passes, pass, choose }) {
   const ways = passes.map((each) => way(rings, each));
   const longest = Math.max(...ways.filter((_, i) => passes[i].number > 1).map(total)) || 1;
   return html`<div class="passes">
@@ -112,7 +112,7 @@ function Passes({ rings, passes, pass, sites, choose }) {
         const bar = (kind, value = 0) => html`<rect class=${kind} x=${x + 0.1} width="0.8" y=${(y -= scale * value)} height=${scale * value} />`;
         return html`<g key=${passes[x].number} class=${passes[x] === pass ? "chosen" : ""} onPointerEnter=${() => choose(passes[x].number)}>
           <rect class="column" x=${x} width="1" height=${CHART} />
-          ${stops.map((stop) => [bar(colour(sites, stop.site), stop.stage_ms), bar("travel", stop.link_ms)])}
+          ${stops.map((stop) => [bar(colour(stop.site), stop.stage_ms), bar("travel", stop.link_ms)])}
         </g>`;
       })}
     </svg>

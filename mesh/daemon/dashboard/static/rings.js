@@ -33,11 +33,11 @@ export function unknown(job) {
 }
 
 /** Which layers lie where, in the order of the ring. A worker that is not ready says what it is. */
-export function Layers({ stages, sites }) {
+export function Layers({ stages }) {
   const last = stages.at(-1).end;
   return html`<div class="layers" role="img" aria-label=${`${last} layers over ${stages.map((each) => each.shards.map((shard) => shard.site).join(" + ")).join(", ")}`}>
     ${stages.map((each) => html`<div key=${each.start} class="stage" style=${{ flexGrow: each.end - each.start }}>
-    ${each.shards.map((shard) => html`<div key=${`${shard.site}/${shard.device}`} class="shard ${colour(sites, shard.site)} ${serves(shard) ? "" : "down"}"
+    ${each.shards.map((shard) => html`<div key=${`${shard.site}/${shard.device}`} class="shard ${colour(shard.site)} ${serves(shard) ? "" : "down"}"
       title=${`${shard.site}/${shard.device}: layers ${each.start} to ${each.end - 1}${shard.memory_bytes ? `, ${bytes(shard.memory_bytes)}` : ""}`}>
       <b>${shard.site}</b> ${shard.device}${!serves(shard) && `: ${shard.state}`}
     </div>`)}
@@ -45,14 +45,14 @@ export function Layers({ stages, sites }) {
   </div>`)}</div>`;
 }
 
-/** Each ring with its state, and below it its standbys. With `sites` its layers are drawn. `answered` is the ring of the last answer. */
-export function Rings({ rings, sites, answered }) {
+/** Each ring with its state, and below it its standbys. With `layers` its layers are drawn. `answered` is the ring of the last answer. */
+export function Rings({ rings, layers, answered }) {
   const why = (part) => part.why && html` <span class="quiet"><${Ticked} text=${part.why} /></span>`;
   const named = rings.length > 1 || rings[0]?.standbys.length > 0;
   return html`<ul class="observed" aria-label="Rings and standbys">${rings.map((ring, i) => html`<li key=${ring.id}>
-    ${named && html`<p class="ring"><b>Ring ${i + 1}</b>${!sites && ring.stages.length > 0 && ` at ${sitesOf(ring).join(", ")}`}${ring.follows_load && ", while the load lasts"}${" "}
+    ${named && html`<p class="ring"><b>Ring ${i + 1}</b>${!layers && ring.stages.length > 0 && ` at ${sitesOf(ring).join(", ")}`}${ring.follows_load && ", while the load lasts"}${" "}
       ${ring.state && html`<${State} of=${ring.state} />`}${ring === answered && " gave this answer"}${why(ring)}</p>`}
-    ${sites && ring.stages.length > 0 && html`<${Layers} stages=${ring.stages} sites=${sites} />`}
+    ${layers && ring.stages.length > 0 && html`<${Layers} stages=${ring.stages} />`}
     ${ring.standbys.map(({ worker, ...each }) => html`<p class="standby">${each.automatic ? "Mirror" : "Standby"}${worker && ` on ${worker.device} for layers ${worker.start}–${worker.end - 1}`} <${State} of=${each.state} />${why(each)}</p>`)}
   </li>`)}</ul>`;
 }

@@ -1,6 +1,6 @@
 // What is generated: tokens a second as a line, and where the time of each request went.
 import { html, useEffect, useRef, useState } from "/page/vendor/htm-preact.js";
-import { Table, called, clock, none, perSecond, seconds } from "/page/words.js";
+import { Table, called, clock, none, palette, perSecond, seconds } from "/page/words.js";
 
 export function Serving({ jobs, requests: byJob, history }) {
   const requests = jobs
@@ -67,6 +67,8 @@ function Waterfall({ of }) {
   <p class="quiet">${of.turns} passes through the ring${of.drafted ? `, ${of.drafted} tokens drafted, ${of.accepted} of them right` : ""}${of.cached ? `, ${of.cached} tokens of the prompt computed before` : ""}</p>`;
 }
 
+const colourOfJob = palette();
+
 function Chart({ jobs, history }) {
   const place = useRef(null);
   const chart = useRef(null);
@@ -81,8 +83,8 @@ function Chart({ jobs, history }) {
       padding: [10, 30, 0, 0],
       scales: { y: { range: (_, low, high) => [0, high * 1.1 || 1] } },
       axes: [{ ...axis, space: 90, values: (_, ticks) => ticks.map(clock) }, { ...axis, size: 44 }],
-      series: [{ label: "time", value: (_, at) => (at == null ? none : clock(at)) }, ...jobs.map((job, i) => ({
-        label: called(job), points: { show: false }, width: 1.5, stroke: () => css(`--c${i % 8}`), value: (_, rate) => (rate == null ? none : `${perSecond(rate)} tokens/s`),
+      series: [{ label: "time", value: (_, at) => (at == null ? none : clock(at)) }, ...jobs.map((job) => ({
+        label: called(job), points: { show: false }, width: 1.5, stroke: () => css(`--${colourOfJob(job.job)}`), value: (_, rate) => (rate == null ? none : `${perSecond(rate)} tokens/s`),
       }))],
     }, [[], ...jobs.map(() => [])], place.current);
     chart.current = made;

@@ -58,8 +58,27 @@ export function narrowed(name, width, size) {
   return shortened(name, most);
 }
 
+const COLOURS = 8;
+
+/**
+ * A function that gives each name the class of a colour, and never another. A new name gets one of the least used. The
+ * search for it begins at a hash of the name, so that most names have the same colour on every page.
+ */
+export function palette() {
+  const [given, uses] = [new Map(), Array(COLOURS).fill(0)];
+  return (name) => {
+    if (!given.has(name)) {
+      let at = [...name].reduce((hash, letter) => (31 * hash + letter.codePointAt(0)) % 65521, 0) % COLOURS;
+      while (uses[at] > Math.min(...uses)) at = (at + 1) % COLOURS;
+      uses[at]++;
+      given.set(name, `c${at}`);
+    }
+    return given.get(name);
+  };
+}
+
 /** The class with a site's colour, the same in every view. */
-export const colour = (sites, name) => `c${Math.max(0, sites.findIndex((each) => each.site === name)) % 8}`;
+export const colour = palette();
 
 export function ago(value) {
   for (const [unit, per] of [["d", 86400], ["h", 3600], ["min", 60]]) if (value >= per) return `${Math.floor(value / per)} ${unit} ago`;
