@@ -473,3 +473,27 @@ def test_a_site_keeps_its_colour_when_others_join(visit):
     tab.show("Models")
     expect(tab.view.locator(".job .shard")).to_have_count(6)
     assert tab.view.locator(".job .shard").evaluate_all(colours) == before * 2
+
+
+def test_the_focus_outlasts_a_button_that_goes_or_waits(visit):
+    _, tab = visit()
+    view = tab.view
+    say(tab, "First")
+    view.get_by_label("Delete the chat First").press("Enter")
+    view.get_by_role("button", name="Delete", exact=True).press("Enter")
+    expect(view.locator("#conversations li")).to_have_count(0)
+    expect(view.get_by_role("button", name="New chat")).to_be_focused()
+    tab.show("Mesh")
+    view.get_by_role("button", name="Rank all").press("Enter")
+    view.locator("#losses td").get_by_role("button").press("Enter")
+    expect(view.get_by_role("heading", name="What if")).to_be_focused()
+    pause = view.get_by_role("button", name="Pause")
+    view.route("**/page/pause", lambda route: None)  # no answer comes
+    pause.press("Enter")
+    expect(pause).to_be_disabled()
+    view.evaluate("new Promise((drawn) => requestAnimationFrame(() => requestAnimationFrame(drawn)))")
+    expect(pause).to_be_focused()
+    tab.show("Activity")
+    view.get_by_label("Replay").press("Home")
+    view.get_by_role("button", name="Now").press("Enter")
+    expect(view.get_by_label("Replay")).to_be_focused()

@@ -196,13 +196,16 @@ export function Chat({ hidden, gone, jobs, details, loads, wanted, want }) {
 }
 
 function Conversations({ store, runs, show }) {
+  const begin = useRef(null);
+  // The button that had the focus goes with its chat.
+  const remove = (id) => (store.remove(id), begin.current.focus());
   return html`<aside id="conversations" aria-label="Chats">
-    <button type="button" onClick=${() => show(store.begin)}>New chat</button>
+    <button ref=${begin} type="button" onClick=${() => show(store.begin)}>New chat</button>
     <ul>${store.all.map(({ id, system, exchanges }) => {
       const title = shortened(exchanges[0]?.question ?? system, 44).replace(/\s+\S{0,12}…$/, "…");
       return html`<li key=${id} class=${id === store.current.id ? "chosen" : ""}>
         <button type="button" class="title" aria-current=${id === store.current.id} onClick=${() => show(() => store.open(id))}>${title}</button>
-        ${!runs.get(id) && html`<${Confirm} label=${`Delete the chat ${title}`} verb="Delete" act=${() => store.remove(id)}>×</${Confirm}>`}
+        ${!runs.get(id) && html`<${Confirm} label=${`Delete the chat ${title}`} verb="Delete" act=${() => remove(id)}>×</${Confirm}>`}
       </li>`;
     })}</ul>
     ${store.unreadable > 0 && html`<p class="error">${store.unreadable} stored ${store.unreadable > 1 ? "chats are" : "chat is"} damaged or of a later release, and left untouched.</p>`}

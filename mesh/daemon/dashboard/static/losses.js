@@ -38,7 +38,7 @@ export function Losses({ sites, jobs }) {
   const look = (names) => (setChosen(names), setRankings(0));
   const toggle = (site) => look(lost.includes(site) ? lost.filter((each) => each !== site) : [...lost, site]);
   return html`<section id="losses" aria-labelledby="losses-title">
-    <h2 id="losses-title">What if</h2>
+    <h2 id="losses-title" tabindex="-1">What if</h2>
     <div class="row" role="group" aria-label="Sites to lose">
       <span class="quiet">these sites were lost:</span>
       ${there.map((site) => html`<button key=${site} type="button" aria-pressed=${lost.includes(site)} onClick=${() => toggle(site)}>${site}</button>`)}
@@ -68,7 +68,7 @@ function Ranking({ of, name, look }) {
   return html`<${Table} caption="Losses of one site, the worst first. No job needs a site that is not listed."
     columns=${["lost", "no longer fits", ">longest wait s", ">tokens/s of all jobs"]}
     rows=${of.map((each) => ({ key: each.lost.join(), cells: [
-      html`<button type="button" class="name" onClick=${() => look(each.lost)}>${each.lost.join(" + ")}</button>`,
+      html`<button type="button" class="name" onClick=${() => (look(each.lost), document.getElementById("losses-title").focus())}>${each.lost.join(" + ")}</button>`,
       each.jobs.filter((job) => !job.ring_after).map((job) => name(job.job)).join(", ") || none,
       Math.max(...each.jobs.map((job) => job.stall_s ?? 0)).toFixed(1),
       rates(each.tokens_per_s),

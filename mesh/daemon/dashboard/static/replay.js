@@ -73,7 +73,7 @@ export function Replay({ own, played, play, read }) {
     <label for="moment">Replay</label>
     <input id="moment" type="range" min=${first} max=${last} step="any" value=${played?.moment ?? last} onInput=${(event) => play(recording, Number(event.target.value))} />
     <output for="moment">${played ? clock(played.moment) : "now"}</output>
-    <button type="button" disabled=${!played} onClick=${() => play()}>Now</button>
+    <button type="button" disabled=${!played} onClick=${() => (play(), document.getElementById("moment").focus())}>Now</button>
     <button type="button" onClick=${save}>Save</button>
     <button type="button" onClick=${() => chosen.current.click()}>Open</button>
     <input ref=${chosen} type="file" hidden aria-label="A recording" onChange=${open} />
