@@ -497,3 +497,13 @@ def test_the_focus_outlasts_a_button_that_goes_or_waits(visit):
     view.get_by_label("Replay").press("Home")
     view.get_by_role("button", name="Now").press("Enter")
     expect(view.get_by_label("Replay")).to_be_focused()
+
+
+def test_a_job_of_a_named_service_shows_its_revision(visit):
+    peer, tab = visit()
+    jobs = [*peer.jobs, peer.job("d1b2c3d4e5f6", peer.model, "cancelled")]
+    named = [job | {"service": MARKUP, "revision": 4 - index} for index, job in enumerate(jobs)]
+    peer.publish("jobs", [*named, peer.job("e1b2c3d4e5f6", "plain", "ready", service="", revision=0)])
+    tab.show("Models")
+    expect(tab.view.locator("#jobs .revision")).to_have_text([f"{MARKUP}, revision {each}" for each in (4, 3, 2, 1)])
+    expect(tab.view.locator(".job header").filter(has_text="plain")).to_have_text(re.compile(r"^plain\s*ready"))

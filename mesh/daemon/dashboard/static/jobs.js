@@ -45,11 +45,11 @@ export function Jobs({ jobs, details, counts, loads, requests, moment, controls,
     ${live.length === 0 && html`<p class="quiet">No model is served.${controls && " Start one below."}</p>`}
     ${live.map((job) => html`<${Job} key=${job.job} ...${{ job, detail: details[job.job], count: counts[job.job], load: loads[job.job], requests: requests[job.job] ?? [], moment, controls, choose }} />`)}
     ${failed.map((job) => html`<article key=${job.job} class="job">
-      <header><h3>${called(job)}</h3><${State} of=${job.state} /><small>at ${job.owner}</small></header>
+      <header><h3>${called(job)}</h3><${Revision} ...${job} /><${State} of=${job.state} /><small>at ${job.owner}</small></header>
       <p><${Advice} ...${job.advice ?? { reason: job.error }} /></p>
     </article>`)}
     ${former.length > 0 && html`<details class="former"><summary>${former.length} ended</summary>
-      ${former.map((job) => html`<p key=${job.job}><${State} of=${job.state} /> ${called(job)} <code>${job.job}</code> ${job.error}</p>`)}
+      ${former.map((job) => html`<p key=${job.job}><${State} of=${job.state} /> ${called(job)} <${Revision} ...${job} /> <code>${job.job}</code> ${job.error}</p>`)}
     </details>`}
   </section>`;
 }
@@ -73,6 +73,7 @@ function Job({ job, detail, count, load, requests, moment, controls, choose }) {
   return html`<article class="job">
     <header>
       <h3>${called(job)}</h3>
+      <${Revision} ...${job} />
       <${State} of=${stopping.pending ? "stopping" : condition(job)} />
       ${controls && html`<span class="actions">
         ${!job.workload && html`<a class="button" href="#chat" aria-label=${`Chat with ${called(job)}`} onClick=${() => choose(job.job)}>Chat</a>`}
@@ -93,6 +94,9 @@ function Job({ job, detail, count, load, requests, moment, controls, choose }) {
     <small>${job.workload || "job"} ${job.job} at ${job.owner}${job.user && `, started by ${job.user}`}</small>
   </article>`;
 }
+
+/** Which revision of a named service a job is; nothing for another job. */
+const Revision = ({ service, revision }) => Boolean(service && revision) && html`<span class="quiet revision">${service}, revision ${revision}</span>`;
 
 /** The figures of `mesh status` and `mesh explain`. */
 function Speed({ context, measured_tokens_per_s: measured, predicted_tokens_per_s: predicted }) {
