@@ -1,5 +1,5 @@
 // Figures as people read them, and small parts that every view uses. Text is only ever text here, never markup.
-import { html, useEffect, useRef, useState } from "/page/vendor/htm-preact.js";
+import { html, useLayoutEffect, useRef, useState } from "/page/vendor/htm-preact.js";
 
 export const none = "–";
 
@@ -138,7 +138,8 @@ export const Line = ({ text, label }) => html`<div class="line"><pre>${text}</pr
 export function Confirm({ label, verb, act, children }) {
   const [open, setOpen] = useState(null);
   const button = useRef(null);
-  useEffect(() => {
+  // At once: a key that is pressed before a later move of the focus would hit the other button.
+  useLayoutEffect(() => {
     if (open !== null) button.current.focus();
   }, [open]);
   return html`<span class="confirm" onKeyDown=${(event) => event.key === "Escape" && setOpen(false)}>
