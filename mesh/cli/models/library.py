@@ -128,9 +128,7 @@ def _show(found: Mapping[str, Any], *, everything: bool) -> None:
     elif found["hub"]:
         fitting = [each for each in found["catalog"] if each["fits_as"] and each["good_for"]]
         best = sorted(fitting, key=lambda each: -each["bytes"])[:RECOMMENDED]
-        say(
-            f"`mesh run NAME` downloads a model. The best that should fit the available {free}:{'' if best else ' none'}"
-        )
+        say(f"`mesh run NAME` downloads a model. The best that should fit in {free}:{'' if best else ' none'}")
         if best:
             rows = [[each["fits_as"], size_of(each["fits_bytes"]), each["good_for"]] for each in best]
             table(["name", "about", "good for"], rows, right=[1])
