@@ -96,6 +96,8 @@ class FaultAction(StrEnum):
 
     # Only the simulator has the others. It scales most of them by the fault's `strength`.
 
+    #: The job `target` is submitted again under its name, with other `constraints` or `has_new_weights`.
+    UPDATE = "update"
     #: As `KILL`, and the peers come back with nothing on their disks but their identities.
     WIPE = "wipe"
     #: The sites start only now, and stay.
@@ -161,6 +163,9 @@ class TimedFault:
     loss: float = 0.0
     #: From 0 to 1: see `FaultAction`. Above 0.5 a `FREEZE` stops the peers' clocks too.
     strength: float = 0.0
+    #: For `UPDATE`: all constraints of the new revision, or None to keep them, and whether its weights are others.
+    constraints: Mapping[str, Any] | None = field(default=None, hash=False)
+    has_new_weights: bool = False
 
 
 class Metric(StrEnum):

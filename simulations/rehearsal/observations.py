@@ -119,5 +119,5 @@ class Observations:
     violations: list[Violation] = field(default_factory=list)
     #: The jobs at their further owners, while each side of a cut has one.
     rivals: list[ObservedJob] = field(default_factory=list)
-    #: What a named drill adds to the timeline: a time, and words.
+    #: What an update or a named drill adds to the timeline: a time, and words.
     notes: list[tuple[float, str]] = field(default_factory=list)

@@ -44,6 +44,7 @@ from simulations.rehearsal.virtual_load import VirtualLoad
 from simulations.rehearsal.virtual_mesh import equip, first_sites, layout_of, plain, settings_of
 from simulations.rehearsal.virtual_observer import VirtualObserver
 from simulations.rehearsal.virtual_timeline import VirtualTimeline
+from simulations.rehearsal.virtual_updates import VirtualUpdates, service_of, submitted_constraints, versions_of
 from simulations.rehearsal.virtual_users import add_users
 from simulations.rehearsal.words import clock_time
 from topology.cache_size import smallest
@@ -67,8 +68,6 @@ WAKING_S: Final = 1500.0
 TRAVELLING_S: Final = 150.0
 #: The interval between two looks at the mesh.
 LOOK_S: Final = 1.0
-#: Constraints that name further files, which simulated sites do not have.
-_OF_FILES: Final = ("draft", "adapters")
 
 #: A callback that gets a line on how far a run is.
 Progress = Callable[[str], None]
@@ -137,6 +136,7 @@ class Simulation(SimulatedMesh, CheckedRun):
         self._stops = True
         self._chance = chance_of(self.seed, "operator")
         self._job_ids: dict[str, str] = {}
+        self._updates = VirtualUpdates(self, scenario, self._observer, chance_of(self.seed, "updates"))
         self._loads: list[VirtualLoad] = []
         self._timeline: VirtualTimeline | None = None
 
@@ -168,6 +168,8 @@ class Simulation(SimulatedMesh, CheckedRun):
             user.process.kill()
         for load in self._loads:
             load.process.kill()
+        for process in self._updates.processes:
+            process.kill()
         super().close()
 
     # -- before the timeline
@@ -188,7 +190,11 @@ class Simulation(SimulatedMesh, CheckedRun):
         self._load_jobs()
         for number, load in enumerate(scenario.loads):
             chance = chance_of(self.seed, "load", number)
-            self._loads.append(VirtualLoad(self, load, self._job_ids[load.job], self._observer, chance, number=number))
+            job = self._observer.jobs[job_id := self._job_ids[load.job]]
+            models, service = [each.name for each in versions_of(scenario, job)], service_of(scenario, job)
+            self._loads.append(
+                VirtualLoad(self, load, job_id, self._observer, chance, number=number, models=models, service=service)
+            )
             self.clients.append(self._loads[-1].log)
         self._wait(LOADING_S, until=lambda: all(load.is_connected for load in self._loads))
 
@@ -222,13 +228,17 @@ class Simulation(SimulatedMesh, CheckedRun):
     async def _submit(self, job: ScenarioJob, client: Client) -> None:
         self.planner.first_plan = job.plan and replace(smallest(job.plan), model=plain(job.model), displaces=())
         self.planner.first_typical = job.typical
-        constraints = {key: value for key, value in job.constraints.items() if key not in _OF_FILES or value == "off"}
-        submitted = await client.submit(job.model.name, job.strategy, constraints, share=False)
+        name = service_of(self.scenario, job)
+        submitted = await client.submit(
+            job.model.name, job.strategy, submitted_constraints(job), share=False, name=name
+        )
         self.oracle.run.names[submitted.id] = job.name
         await submitted.wait(LOADING_S)
         self.planner.first_plan = self.planner.first_typical = None
         self._job_ids[job.name] = submitted.id
         self._observer.jobs[submitted.id] = job
+        if name:
+            self._observer.services[name] = job
 
     async def _mark_trusted(self, client: Client) -> None:
         """Do what `mesh trust` does."""
@@ -265,7 +275,13 @@ class Simulation(SimulatedMesh, CheckedRun):
             load.begin(scenario.duration_s)
         with recording(self, record) if record else nullcontext(lambda fault: None) as announce:
             self._timeline = VirtualTimeline(
-                scenario, self, self.injector, observer, announce=announce, on_end=self._after_fault
+                scenario,
+                self,
+                self.injector,
+                observer,
+                announce=announce,
+                on_end=self._after_fault,
+                update=self._updates.begin,
             )
             if scenario.simulator:
                 self._play_and_heal()

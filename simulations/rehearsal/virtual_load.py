@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -25,7 +26,8 @@ class VirtualLoad:
     """The client of one `load`. It connects at once, and sends requests to the job `job_id` after `begin`.
 
     It runs on a machine of its own beside its site's peer, so it outlives that peer, and then turns to another. Its
-    token lets it do that.
+    token lets it do that. If the job is a `service`, the client follows its name, and an answer may be that of any of
+    its `models`.
     """
 
     def __init__(
@@ -37,13 +39,16 @@ class VirtualLoad:
         chance: random.Random,
         *,
         number: int,
+        models: Sequence[str],
+        service: str = "",
     ) -> None:
         self.is_connected = False
         self.log = ClientLog(f"the client at {load.site}", load.site, job_id)
         self._mesh = mesh
         self._load = load
         self._number = number
-        self._job_id = job_id
+        self._job = service or job_id
+        self._models = models
         self._observer = observer
         self._chance = chance
         self._begun = trio.Event()
@@ -63,7 +68,7 @@ class VirtualLoad:
     async def _run(self) -> None:
         client = Client(self._mesh.identities, self.process, self._chance, OPERATOR, at=self._load.site)
         try:
-            job = await client.job(self._job_id)
+            job = await client.job(self._job)
             self.is_connected = True
             await self._begun.wait()
             await send_conversations(
@@ -83,6 +88,7 @@ class VirtualLoad:
         tokens: list[int] = []
         log, clock = self.log, self._mesh.clock
         waiting = OpenRequest(clock.now_s, len(prompt), load.answer_tokens)
+        log.job = observer.id_of(load.job)
         log.note_request(waiting)
         try:
             async with job.stream(prompt, max_tokens=load.answer_tokens, ignore_eos=True) as stream:
@@ -95,8 +101,7 @@ class VirtualLoad:
             log.errors[request.error] = error
         else:
             request.cached_tokens = stream.generation.timings.get("cached", 0)
-            model = observer.jobs[self._job_id].model.name
-            if tokens != tokens_of(model, prompt, load.answer_tokens, repeats=False):
+            if tokens not in (tokens_of(model, prompt, load.answer_tokens, repeats=False) for model in self._models):
                 request.error = "its tokens are not those of an undisturbed answer"
                 log.has_wrong_answer = True
         log.open.remove(waiting)

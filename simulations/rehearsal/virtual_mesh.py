@@ -20,6 +20,7 @@ from simulations.peers.virtual.network import Note, PeerNetwork
 from simulations.peers.virtual.process import chance_of
 from simulations.peers.weights.world import BYTES_PER_MBIT, WeightsSetup, WeightsWorld, blocks_of
 from simulations.peers.workers.overheads import MEASURED
+from simulations.rehearsal.virtual_updates import versions_of
 from topology.model import ModelSpec
 from topology.network.encodings import LINE_RTT_S
 from topology.network.paths import UNMEASURED_BANDWIDTH
@@ -111,7 +112,12 @@ def _equip_as_described(mesh: SimulatedMesh, scenario: MeshScenario) -> None:
     sites, network, links = mesh.floor.sites.values(), mesh.network, _open_links(scenario.snapshot)
     mesh.planner.rounds = False
     mesh.planner.local_bandwidths = {site.name: site.local_bandwidth for site in sites if len(site.devices) > 1}
-    mesh.floor.models = list({job.model.name: plain(job.model) for job in scenario.jobs}.values())
+    jobs = [
+        replace(job, model=model, plan=job.plan if model is job.model else None)
+        for job in scenario.jobs
+        for model in versions_of(scenario, job)
+    ]
+    mesh.floor.models = list({job.model.name: plain(job.model) for job in jobs}.values())
     mesh.floor.overheads = MEASURED
     mesh.floor.repeats = False
     mesh.floor.computing_until_s = {}
@@ -123,7 +129,7 @@ def _equip_as_described(mesh: SimulatedMesh, scenario: MeshScenario) -> None:
     mesh.world.weights = _disks(scenario, network)
     mesh.world.weights.beside_lines = {pair for pair, link in links.items() if link.rtt_s < LINE_RTT_S}
     for model in mesh.floor.models:
-        _store(mesh.world.weights, scenario, model)
+        _store(mesh.world.weights, replace(scenario, jobs=tuple(jobs)), model)
     for site in sites:
         mesh.sites[site.name].settings = {
             "device": () if site.devices else NO_DEVICE,

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Final
 
 from mesh.app.control_plane import ControlPlane
+from mesh.daemon.jobs.revisions import Standing
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.job import OwnedJob
@@ -38,6 +39,9 @@ class VirtualObserver:
         self.seen = Observations()
         #: The scenario's jobs by their ids.
         self.jobs: dict[str, ScenarioJob] = {}
+        #: Those that are updated by the names of their services, and the revision of each that serves.
+        self.services: dict[str, ScenarioJob] = {}
+        self._revisions: dict[str, int] = defaultdict(lambda: 1)
         self._mesh = mesh
         self._began_s = math.inf
         self._sent_bytes: Counter[tuple[str, str, bool]] = Counter()
@@ -91,9 +95,30 @@ class VirtualObserver:
     def _note_jobs(self, name: str, registry: Registry) -> None:
         if self.now_s >= 0 and self._mesh.sites[name].runs:
             for coordinator in registry:
+                self._note_revision(coordinator.job)
                 if isinstance(coordinator, Coordinator) and coordinator.job.id in self.jobs:
                     self._copies[coordinator.job.id][name] = registry, coordinator
                     self._note_owners(coordinator.job.id)
+
+    def _note_revision(self, job: OwnedJob) -> None:
+        """Let a job stand for one of the scenario's once it serves a later revision."""
+        for revision in job.revisions:
+            is_later = revision.standing is Standing.CURRENT and revision.number > self._revisions[revision.name]
+            if is_later and (updated := self.services.get(revision.name)) is not None:
+                self._revisions[revision.name] = revision.number
+                self.jobs = {job_id: each for job_id, each in self.jobs.items() if each is not updated}
+                self.jobs[job.id] = updated
+
+    def id_of(self, name: str) -> str:
+        """The id of the job that stands for the scenario's job of this name."""
+        return next(job_id for job_id, job in self.jobs.items() if job.name == name)
+
+    @property
+    def is_updating(self) -> bool:
+        """Whether a service has a job that is on trial, follows an update, or finishes its answers."""
+        sites = self._mesh.sites.values() if self.services else ()
+        jobs = (each.job for site in sites for each in site.registry or () if not each.job.ended)
+        return any(job.is_on_trial or job.is_replaced or any(each.pending for each in job.revisions) for job in jobs)
 
     def _owners(self, job_id: str) -> list[Coordinator]:
         """Both sides of an outage may own a job. The better claim comes first, because it wins when they meet."""

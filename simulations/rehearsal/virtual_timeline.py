@@ -13,7 +13,7 @@ from simulations.rehearsal.figures import jobs_at
 from simulations.rehearsal.quiet_time import MOVED_SETTLED_S, SETTLED_S, QuietPeriod, quiet_period
 from simulations.rehearsal.virtual_observer import VirtualObserver
 from simulations.rehearsal.words import described
-from topology.scenario import FaultAction, MeshScenario
+from topology.scenario import FaultAction, MeshScenario, TimedFault
 
 #: Within this time after a transfer, its job has asked for the next one.
 NEXT_TRANSFER_S: Final = 15.0
@@ -31,7 +31,7 @@ class _Change(NamedTuple):
 class VirtualTimeline:
     """The faults of a scenario that are still to begin or to end.
 
-    `announce` is told of each fault that begins, and `on_end` is called when one has ended.
+    `announce` is told of each fault that begins, and `on_end` is called when one has ended. `update` begins an update.
     """
 
     def __init__(
@@ -43,6 +43,7 @@ class VirtualTimeline:
         *,
         announce: Callable[[str], None],
         on_end: Callable[[], None],
+        update: Callable[[TimedFault], None],
     ) -> None:
         self._scenario = scenario
         self._mesh = mesh
@@ -50,6 +51,7 @@ class VirtualTimeline:
         self._observer = observer
         self._announce = announce
         self._on_end = on_end
+        self._update = update
         self._injected: dict[int, InjectedFault] = {}
         changes = [_Change(fault.at_s, True, number) for number, fault in enumerate(scenario.faults)]
         changes += (_Change(fault.at_s + fault.for_s, False, number) for number, fault in enumerate(scenario.faults))
@@ -70,14 +72,17 @@ class VirtualTimeline:
         if change.begins:
             fault = self._scenario.faults[change.number]
             self._announce(described(fault))
-            self._injected[change.number] = self._injector.begin(fault)
+            if fault.action is FaultAction.UPDATE:  # it excuses no wait and no error
+                self._update(fault)
+            else:
+                self._injected[change.number] = self._injector.begin(fault)
         else:
             self._injector.end(self._injected[change.number])
             self._on_end()
 
     def _skip(self) -> None:
         seen, now_s = self._observer.seen, self._observer.now_s
-        since_s = max(self._changed_s, seen.jobs[-1].at_s)
+        since_s = now_s if self._observer.is_updating else max(self._changed_s, seen.jobs[-1].at_s)
         if now_s < since_s + SETTLED_S or now_s < since_s + self._settling_s():
             self._period = None
             return

@@ -57,7 +57,11 @@ def written(settings: Mapping[str, Any]) -> str:
 def described(fault: TimedFault) -> str:
     """A fault in a few words: "lose eu-central-1 (fra) for 8 min"."""
     is_named = fault.device or fault.is_link or fault.target == (", ".join(fault.sites) or "all")
-    details = [] if is_named else [listed(fault.sites)]
+    details = [] if is_named or not fault.sites else [listed(fault.sites)]
+    if fault.has_new_weights:
+        details.append("new weights")
+    if fault.constraints is not None:
+        details.append(", ".join(f"{key}={value}" for key, value in fault.constraints.items()) or "no constraints")
     if fault.slowdown != 1:
         details.append(f"{fault.slowdown:g} times slower")
     if fault.delay_s:

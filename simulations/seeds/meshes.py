@@ -3,7 +3,7 @@
 Each seed first draws a *theme*, which fixes what its first job needs: replicas, shards, a relay, a long context, a
 machine with many like GPUs, or nothing special. Sites and jobs are drawn again until the jobs fit. Some jobs then get a
 goal, if the mesh can meet it. The first faults are `aimed` at something that a job uses, in a calm mesh. Then come
-faults of any kind.
+faults of any kind. In some seeds the first job is also updated in place, at any time.
 """
 
 from __future__ import annotations
@@ -69,6 +69,9 @@ _SURE_PAUSE_SHARE: Final = 0.9
 _PROMPT_TOKENS, _ANSWER_TOKENS, _PER_MINUTE = (50, 1500, 4000, 8000, 20_000), (5, 20, 60), (2, 6, 12)
 #: The greatest share of the first plan's time that a load's prefills take. More would queue up without any fault.
 _PREFILL_SHARE: Final = 0.3
+#: The share of seeds with an update, and the constraints that it may add. Those that a job has, it takes away.
+UPDATED: Final = 1 / 6
+_UPDATES: Final[Sequence[_Entry]] = ({"replicas": 2}, {"standbys": 1}, {"max_replicas": 3}, {"spare_weights": True})
 _MAX_DRAWS: Final = 200
 
 
@@ -102,12 +105,24 @@ def draw_mesh(
         document["jobs"] = plain_jobs
     settings |= {user: chance.random() < FURTHER_USERS for user in ("poisons", "trains", "tasks")}
     document["load"] = [*_loads(chance, document, plans, names)]
+    document = _without_misfit(document, plain_jobs)
+    updates = () if kinds else _updates(chance_of(seed, "update"), document["jobs"][0], faulty_s)
     return {
         "duration": seconds(faulty_s),
         "simulator": settings_table(SimulatorSettings(seed, routers=behind, **settings)),
-        **_without_misfit(document, plain_jobs),
-        "faults": [*aimed, *(entry for fault in later for entry in fault.entries())],
+        **document,
+        "faults": [*aimed, *(entry for fault in later for entry in fault.entries()), *updates],
     }
+
+
+def _updates(chance: random.Random, job: _Entry, until_s: float) -> list[_Entry]:
+    """Draw an update of a job, or none."""
+    if chance.random() >= UPDATED:
+        return []
+    former, change = job.get("constraints", {}), chance.choice(_UPDATES)
+    without = {key: value for key, value in former.items() if key not in (*change, "mirror")}
+    constraints = without if change.keys() & former.keys() else without | change
+    return [{"at": seconds(round(chance.uniform(0.0, until_s), 2)), "update": job["name"], "constraints": constraints}]
 
 
 def _fitting(chance: random.Random, theme: str, names: Sequence[str]) -> tuple[_Entry, list[Plan]]:

@@ -2,7 +2,6 @@
 
 import json
 import threading
-import time
 from itertools import groupby
 
 import httpx
@@ -20,6 +19,8 @@ pytestmark = pytest.mark.e2e
 
 SITES = ("hub", "kim", "ada")
 TOKENS = 48
+CHAT = [{"role": "user", "content": "hello"}]
+REQUEST = {"model": "prod", "messages": CHAT, "max_tokens": TOKENS, "stream": True, "temperature": 0}
 
 
 class Askers:
@@ -45,19 +46,21 @@ class Askers:
         with openai.OpenAI(base_url=url, api_key="none", max_retries=0, timeout=WAIT_S) as client:
             while not self._is_over.wait(0.1):
                 try:
-                    stream = client.completions.create(
-                        model="prod", prompt="hello", max_tokens=TOKENS, stream=True, temperature=0
-                    )
-                    chunks = list(stream)
-                    text = "".join(chunk.choices[0].text for chunk in chunks)
+                    chunks = list(client.chat.completions.create(**REQUEST))
+                    text = "".join(chunk.choices[0].delta.content or "" for chunk in chunks)
                     (revision,) = {chunk.system_fingerprint for chunk in chunks}
-                    self.answers[site].append((text[0] if text == text[0] * TOKENS else text, revision))
+                    self.answers[site].append((text[0], revision) if text == text[0] * TOKENS else text)
                 except Exception as error:
                     self.answers[site].append(repr(error))
 
     def reach(self, letter, number):
         """Wait until every site has given this answer."""
-        until(lambda: all((letter, f"prod@{number}") in own for own in self.answers.values()))
+
+        def have_answered():
+            assert not [each for own in self.answers.values() for each in own if isinstance(each, str)]
+            return all((letter, f"prod@{number}") in own for own in self.answers.values())
+
+        until(have_answered)
 
     def saw_only(self, *answers):
         """Whether each site has given these answers and no other, and has never gone back to one."""
@@ -143,7 +146,7 @@ def test_clients_see_no_error_through_every_kind_of_update(fleet, tmp_path, caps
     assert askers.saw_only(("a", 1), ("a", 2), ("a", 3), ("b", 4), ("a", 5))
     assert "prod@5" in run("ps")[1]
     metrics = httpx.get(f"http://{fleet.http_address('kim')}/metrics").text
-    assert 'model="prod"' in metrics and 'model="chat' not in metrics
+    assert 'model_name="prod"' in metrics and 'model_name="chat' not in metrics
 
 
 def test_weights_that_replace_their_file_are_an_update_and_cannot_be_rolled_back(fleet, tmp_path):
@@ -212,10 +215,8 @@ def test_clients_see_no_error_if_the_owner_is_killed_in_mid_update(fleet, tmp_pa
                 if status.successors:
                     break
             fleet.kill("hub")
-            print("KILLED AT", status.state, status.revisions, time.time())
             until(lambda: [(each.state, each.revisions[0]["standing"]) for each in live(kim)] == [("ready", "current")])
             (left,) = live(kim)
             answers = [("a", 1), ("b", 2)][: left.revision]
-            print("LEFT", left.revision, time.time())
             askers.reach(*answers[-1])
     assert askers.saw_only(*answers)

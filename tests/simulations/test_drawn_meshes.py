@@ -53,7 +53,7 @@ def test_seeds_draw_what_users_have():
 def test_every_kind_of_fault_can_be_written_to_a_file_and_every_action_is_drawn():
     faults = tuple(Fault(kind, 1, 1, ("a", "b")) for kind in KINDS)
     scenario = simulations.build_scenario(Scenario(0, dict.fromkeys("abc", 6), faults).document())
-    assert {fault.action for fault in scenario.faults} == set(FaultAction)
+    assert {fault.action for fault in scenario.faults} == set(FaultAction) - {FaultAction.UPDATE}, "which needs a job"
 
 
 def test_a_failing_seed_is_written_as_a_file_that_a_drill_repeats(tmp_path, monkeypatch, capsys):

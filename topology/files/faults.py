@@ -9,6 +9,10 @@ their link if the fault is one of the network.
     {"at": "20 s", "action": "flap", "sites": ["fra", "dub"], "strength": 0.3, "for": "1 min"}
 
 Seeds write this second form. It takes any `FaultAction`, and its `sites` are exactly the sites that it hits.
+
+    {"at": "5 min", "update": "chat", "constraints": {"replicas": 2}, "new_weights": true}
+
+An update is no fault of the mesh, but has its place in the same timeline. Its target is a job.
 """
 
 from __future__ import annotations
@@ -23,6 +27,7 @@ from pydantic import Field, PlainValidator
 
 from topology.checks import nearest
 from topology.files.document import Document, FormatError, inside, mistake, refuse_both, shown
+from topology.files.jobs import read_constraints
 from topology.files.quantities import Delay, Loss, NetworkRate, Period, Slowdown, Time
 from topology.files.site_names import SiteNames
 from topology.scenario import COMMON_ACTIONS, FaultAction, TimedFault
@@ -37,6 +42,7 @@ _DEVICE_ACTIONS: Final = (FaultAction.LOSE, FaultAction.KILL, FaultAction.FREEZE
 _LINK_ACTIONS: Final = (FaultAction.LOSE, FaultAction.CUT, FaultAction.SLOW)
 _ENDING_ACTIONS: Final = (FaultAction.LOSE, FaultAction.KILL, FaultAction.STOP)
 _NETWORK_KEYS: Final = ("delay", "bandwidth", "loss")
+_UPDATE_KEYS: Final = frozenset({"update", "constraints", "new_weights"})
 _ARROW: Final = re.compile(r"(?<![<=-])[-=]*>|\u2192")
 
 
@@ -64,6 +70,9 @@ class FaultEntry(Document):
     drain: Target | None = None
     cut: Target | None = None
     slow: Target | None = None
+    update: str = Field("", description="The name of a job")
+    constraints: dict[str, Any] | None = Field(None, description="All of the update's; default: they stay")
+    new_weights: bool = Field(False, description="The update has other weights of the same shape, at the same places")
     slowdown: Slowdown | None = Field(None, description="How many times as long devices take")
     delay: Delay | None = Field(None, description="Added to the round trip")
     bandwidth: NetworkRate | None = None
@@ -79,12 +88,21 @@ class FaultEntry(Document):
         return [key for key in _NETWORK_KEYS if getattr(self, key)]
 
 
-def read_faults(entries: Sequence[FaultEntry], snapshot: Snapshot, names: SiteNames) -> tuple[TimedFault, ...]:
-    """Resolve the targets of a file's faults, and sort them by time. Raises FormatError."""
+def read_faults(
+    entries: Sequence[FaultEntry], snapshot: Snapshot, names: SiteNames, jobs: Sequence[str] = ()
+) -> tuple[TimedFault, ...]:
+    """Resolve the targets of a file's faults, and sort them by time. `jobs` has the names of its jobs.
+
+    Raises FormatError.
+    """
     linked = {(link.source, link.target) for link in snapshot.links if link.reachable} if entries else set()
     faults: list[TimedFault] = []
     gone: set[str] = set()
     for index, entry in sorted(enumerate(entries), key=lambda numbered: numbered[1].at):
+        if entry.model_fields_set & _UPDATE_KEYS or entry.action is FaultAction.UPDATE:
+            with inside(f"faults[{index}]"):
+                faults.append(_update(entry, snapshot, jobs))
+            continue
         if entry.action is not None:
             with inside(f"faults[{index}]"):
                 faults.append(_spelt_out(entry, entry.action, names))
@@ -108,6 +126,21 @@ def assumed_directions(entries: Sequence[FaultEntry]) -> list[str]:
     """A sentence for each fault whose link is written with an arrow, which a reader may take for one direction."""
     targets = (target for entry in entries for action in _LINK_ACTIONS for target in getattr(entry, action) or ())
     return [f"the fault of {target} hits both directions" for target in targets if _ARROW.search(target)]
+
+
+def _update(entry: FaultEntry, snapshot: Snapshot, jobs: Sequence[str]) -> TimedFault:
+    """The update of an entry that has any of its keys."""
+    if not entry.update:
+        raise FormatError("update", 'is missing: name the job, as in update = "chat"')
+    if stray := sorted(entry.model_fields_set - _UPDATE_KEYS - {"at"}):
+        raise FormatError("for" if stray[0] == "lasts" else stray[0], "does not go with update")
+    if entry.update not in jobs:
+        raise FormatError("update", f"there is no job {shown(entry.update)}: {nearest(entry.update, jobs, 'the jobs')}")
+    if entry.constraints is None and not entry.new_weights:
+        raise FormatError("update", "needs constraints, or new_weights = true")
+    constraints = None if entry.constraints is None else read_constraints(entry.constraints, snapshot)
+    fault = _timed(entry, FaultAction.UPDATE, entry.update)
+    return replace(fault, constraints=constraints, has_new_weights=entry.new_weights)
 
 
 def _spelt_out(entry: FaultEntry, action: FaultAction, names: SiteNames) -> TimedFault:
@@ -146,7 +179,7 @@ def _timed(entry: FaultEntry, action: FaultAction, target: str) -> TimedFault:
 def _action(entry: FaultEntry, place: str) -> FaultAction:
     actions = [action for action in COMMON_ACTIONS if getattr(entry, action)]
     if not actions:
-        raise FormatError(place, f"has no action: add one of {', '.join(COMMON_ACTIONS)}")
+        raise FormatError(place, f"has no action: add one of {', '.join(COMMON_ACTIONS)}, update")
     if stray := sorted(entry.model_fields_set & {"sites", "link", "strength"}):
         raise FormatError(f"{place}.{stray[0]}", f"goes with the key action, not with {actions[0]}")
     if len(actions) > 1:

@@ -82,13 +82,8 @@ def _job(entry: JobEntry, snapshot: Snapshot, names: SiteNames, find_model: Call
         raise FormatError("strategy", f"unknown strategy {shown(entry.strategy)}: {hint}")
     owner = entry.owner and names.site(entry.owner, "owner")
     weights_at = names.expand(entry.weights_at, "weights_at")
-    stated = {key: as_number(value) if key in _NUMERIC else value for key, value in entry.constraints.items()}
-    try:
-        constraints = Constraints.parse(stated)
-        if entry.plan is None:  # a running job may name sites that are lost
-            check_names(snapshot, constraints.without("private"), None)
-    except ConstraintError as error:
-        raise FormatError("constraints", str(error)) from error
+    # A running job may name sites that are lost.
+    stated = read_constraints(entry.constraints, snapshot if entry.plan is None else None)
     plan = None if entry.plan is None else _plan(entry.plan)
     model = find_model(entry.model) if plan is None else plan.model
     return ScenarioJob(
@@ -101,6 +96,18 @@ def _job(entry: JobEntry, snapshot: Snapshot, names: SiteNames, find_model: Call
         weights_at=weights_at or _only_holders(snapshot, model),
         plan=plan,
     )
+
+
+def read_constraints(written: dict[str, Any], snapshot: Snapshot | None) -> dict[str, Any]:
+    """Convert an entry's constraints, whose places must be among those of any `snapshot`. Raises FormatError."""
+    stated = {key: as_number(value) if key in _NUMERIC else value for key, value in written.items()}
+    try:
+        constraints = Constraints.parse(stated)
+        if snapshot is not None:
+            check_names(snapshot, constraints.without("private"), None)
+    except ConstraintError as error:
+        raise FormatError("constraints", str(error)) from error
+    return stated
 
 
 def _only_holders(snapshot: Snapshot, model: ModelSpec) -> tuple[str, ...]:

@@ -41,9 +41,11 @@ def scenario_of(
     file: ClusterFile, cluster: Cluster, find_model: Callable[[str], ModelSpec], *, for_drill: bool
 ) -> MeshScenario:
     """Build the scenario of a file and of its `cluster_of`. Raises FormatError, as `find_model` should."""
-    faults = read_faults(file.faults, cluster.snapshot, cluster.names)
-    duration_s = _duration_s(file, faults)
     jobs = read_jobs(file.jobs, cluster.snapshot, cluster.names, find_model)
+    faults = read_faults(file.faults, cluster.snapshot, cluster.names, [job.name for job in jobs])
+    if file.simulator and any(fault.has_new_weights for fault in faults):
+        raise FormatError("simulator", "its own users keep to their jobs, so they go with no update to new weights")
+    duration_s = _duration_s(file, faults)
     if for_drill:
         jobs = [job if _has_its_devices(job, cluster) else replace(job, plan=None) for job in jobs]
     loads = []
