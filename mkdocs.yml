@@ -29,6 +29,7 @@ nav:
       - guide/sharing.md
       - guide/faster.md
       - guide/keep-it-running.md
+      - guide/update-a-service.md
       - guide/rehearse-a-failure.md
       - guide/save-power-and-money.md
       - guide/run-tasks.md
@@ -44,6 +45,7 @@ nav:
       - reference/python-simulations.md
       - reference/metrics.md
       - reference/jobs.md
+      - reference/services.md
       - reference/models.md
       - reference/model-files.md
       - reference/ollama.md

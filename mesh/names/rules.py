@@ -34,10 +34,10 @@ Rules from a name to a model (`ModelIndex.model`):
 Rules from a name to its jobs (`ModelIndex.route`):
 
 5. A job's id means that job, and a service's name means the one job that holds it (`mesh.daemon.jobs.revisions`). A job
-   also answers to the names of its adapters and model.
-   But a foreign job takes no name that means something here: none of this site's files, aliases and published models,
-   no hub name and no name of the catalog. Only its model's own name counts, if the name means that model: it is the
-   same hub name, a model that a trusted site shares, or a file with the exact name and the size of the catalog's.
+   also answers to the names of its adapters and model. But a foreign job takes no name that means something here: none
+   of this site's files, aliases and published models, no hub name and no name of the catalog. Only its model's own name
+   counts, if the name means that model: it is the same hub name, a model that a trusted site shares, or a file with the
+   exact name and the size of the catalog's.
 6. The name of a file or folder at this site leads to the jobs that serve its present content, whichever of its names
    loaded them, so that one model is not loaded twice. Without such a file, the name leads to the content that the sites
    now have under it.
@@ -45,8 +45,8 @@ Rules from a name to its jobs (`ModelIndex.route`):
    has. If the new content has no job, a request starts one, with two exceptions in which the former job answers:
    somebody has submitted it, so that a new job would lack its constraints, or the caller may load nothing. The same
    holds when a companion is replaced.
-8. Among several jobs, a request prefers those that its user may use, then those that the user has submitted, then
-   protected ones, and then those that this peer owns. But it does not wait for this peer's job if an equal one
+8. Among several jobs of a model, a request prefers those that its user may use, then those that the user has submitted,
+   then protected ones, and then those that this peer owns. But it does not wait for this peer's job if an equal one
    elsewhere is ready (`choose`).
 9. A name without a job loads a model only if that model is startable, so a typo downloads nothing. No name loads the
    content of a protected job that the user may use: that job answers, and if it has failed, the request is refused.
@@ -454,7 +454,7 @@ class ModelIndex:
         jobs = live(self.jobs)
         if by_id := [job for job in jobs if job.job == ref.typed]:
             return by_id
-        if holder := [job for job in self._jobs_called(ref.typed) if service_called(job, ref.typed)]:
+        if holder := [job for job in self._jobs_called(ref.typed) if is_among(ref.typed, job.names[:-1])]:
             return holder
         jobs = [job for job in jobs if not (job.is_outdated and job.gives_way)]
         if local := self._local_content(ref):
@@ -467,7 +467,7 @@ class ModelIndex:
 
         # This site has no such file. Prefer the jobs with exactly this name, and then those with the present content.
         called = self._jobs_called(ref.typed) or self._jobs_called(ref.name)
-        closeness = {job.job: (ref.name in job.names, is_present(job)) for job in called}
+        closeness = {job.job: (ref.name == job.names[-1], is_present(job)) for job in called}
         called = [job for job in called if not job.gives_way or (closeness[job.job][1] and not job.is_outdated)]
 
         def precedes(one: JobLocation, other: JobLocation) -> bool:
@@ -488,8 +488,9 @@ class ModelIndex:
         is_namesake = is_named and not (is_of_file or has_same_content) and _has_same_suffix(job, local.listed)
         if is_namesake and job.own and job.usable and not (is_exact or job.is_foreign):
             return _Fit.NAMESAKE
-        is_given = is_among(ref.name, (*job.names[:-1], *job.adapters)) and (has_same_content or not job.is_foreign)
-        if is_given or (is_named and (has_same_content or is_unknown)):
+        is_adapter = is_among(ref.name, job.adapters) and (has_same_content or not job.is_foreign)
+        is_service = is_among(ref.name, job.names[:-1]) and has_same_content  # a foreign one, which rule 5 passed over
+        if is_adapter or is_service or (is_named and (has_same_content or is_unknown)):
             return _Fit.PRESENT
         if has_same_content and is_exact and (job.own or is_called(job, local.listed or job_name(local.path))):
             return _Fit.PRESENT
@@ -691,7 +692,7 @@ def _serves_public(job: JobLocation, name: str) -> bool:
 
 def _has_same_suffix(job: JobLocation, name: str) -> bool:
     """Of a folder NAME and a file NAME.gguf, each gets the requests that spell it so."""
-    is_by_model = name_key(name) == name_key(job.names[-1]) and name not in job.names[:-1]
+    is_by_model = name_key(name) == name_key(job.names[-1])
     return not is_by_model or is_gguf(job.names[-1]) == is_gguf(name)
 
 

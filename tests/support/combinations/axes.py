@@ -184,6 +184,7 @@ AXES = {
         "drained-site": _FAULT,
         "slept-site": _FAULT._replace(weight=0.5),
         "restart": Value(weight=0.5),
+        "update": _FAULT._replace(weight=0.5),  # a new job takes the name, and answers under way finish on the old
         "longer-context": Value(took_effect=lambda trial: trial.plans[-1].context > trial.plan.context),
     },
 }

@@ -42,7 +42,8 @@ class Trial:
         self._streaming = threading.Event()
         # Only a token lets a client go on at another peer.
         self._has_token = case.asker in ("owner", "member") and case.fault.endswith(("site", "owner"))
-        self._job = self._asker = None
+        self._job = self._asker = self._constraints = None
+        self._name = self._user if case.fault == "update" else ""
         #: The sites that are killed between two answers. A private job has no successor, so it ends with its owner.
         self._restarted = [OWNER] if (case.fault, case.private) == ("killed-owner", "yes") else []
         if case.fault == "restart":
@@ -110,10 +111,10 @@ class Trial:
 
     def _submit(self, client, constraints):
         try:
-            job = client.submit(self._files.model, self._strategy, constraints)
+            job = client.submit(self._files.model, self._strategy, constraints, name=self._name)
         except _REFUSALS as error:
             raise Refused(str(error)) from None
-        self._job, self.plan = job.id, job.wait(self._wait_s).plan
+        self._job, self.plan, self._constraints = job.id, job.wait(self._wait_s).plan, constraints
         self.plans.append(self.plan)
         if self._has_token:
             job.grant("drill")  # the user of the cluster's token
@@ -149,7 +150,9 @@ class Trial:
         assert not status.fallbacks, f"the job fell back: {status.fallbacks}"
         crashes = [each for each in status.recoveries if any(word in str(each) for word in ("SIGABRT", "SIGSEGV"))]
         assert not crashes, f"a worker crashed: {crashes}"
-        self.disturbed = bool(status.epoch > 1 or status.owner != OWNER or self.count("recoveries"))
+        self.disturbed = bool(
+            status.epoch > 1 or status.revision > 1 or status.owner != OWNER or self.count("recoveries")
+        )
         self.plans.append(status.plan)
         for plan in self.plans if self.case.avoids_rented else ():
             assert not any(key.startswith(f"{RENTED}/") for key in plan.memory_bytes), f"the job ran at {RENTED}"
@@ -213,6 +216,11 @@ class Trial:
             self._random.choice(workers).kill()
         elif fault == "longer-context":
             self._by_http(self._prompt(5), {"max_tokens": 1, "num_ctx": self.plan.context + 1})
+        elif fault == "update":
+            with cluster.client(OWNER) as client:
+                other = self._constraints | {"host_experts": False}  # it changes no result, but needs a new job
+                job = client.submit(self._files.model, self._strategy, other, name=self._name, accept_pause=True)
+                self._job = job.wait(self._wait_s).id
         elif fault == "drained-site":
             with cluster.client(site) as client:
                 client.drain()
