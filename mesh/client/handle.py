@@ -55,9 +55,11 @@ class Handle:
         self.update: UpdatePreview | None = None
         self._name = name
         own = self._revision
-        #: The id of the service that the handle follows, and the number of the revision whose update is under way.
+        #: The id of the service that the handle follows.
         self._service = own["service"] if own and follows else ""
-        self._awaited = own["number"] if own and own["pending"] and submitted else 0
+        #: The revision of its submission, and whether the update to that revision is still under way.
+        self._own = own if submitted else None
+        self._is_updating = bool(self._own and self._own["pending"])
 
     @property
     def _revision(self) -> RevisionReport | None:
@@ -66,23 +68,36 @@ class Handle:
     @property
     def _reference(self) -> pb.JobRef:
         """The job of the handle's update while that is under way, and afterwards the job that has the name."""
-        return pb.JobRef(job=self.id, service=self._service, revision=self._awaited)
+        awaited = self._own["id"] if self._own and self._is_updating else ""
+        return pb.JobRef(job=self.id, service=self._service, revision=awaited)
 
     def _for_service(self, request: pb.GenerateRequest) -> pb.GenerateRequest:
         request.service = self._service
         return request
 
+    def _note_status(self, status: JobStatus) -> None:
+        self._last = status
+        if self._own and (now := self._revision) and now["id"] == self._own["id"] and not now["pending"]:
+            self._is_updating = False
+
     def _is_ready(self) -> bool:
         """Whether a wait is over, by the last status. Raises the error of the job, or of the handle's update."""
-        status, own = self._last, self._revision
-        is_undone = own is not None and 0 < self._awaited < own["number"] and bool(own["failure"])
-        if failure := status.failure or (own and is_undone and JobFailed(own["failure"])):
-            self._withdrawn |= bool(self._awaited)  # so `cancel` leaves the revision that serves on
-            self._awaited = 0
+        now = self._revision
+        if failure := self._last.failure or self._update_failure():
+            self._is_updating = False
             raise failure
-        if own is None or not own["pending"]:
-            self._awaited = 0
-        return status.state == JobState.READY and not self._awaited
+        if now is None or not now["pending"]:
+            self._is_updating = False
+        return self._last.state == JobState.READY and not self._is_updating
+
+    def _update_failure(self) -> MeshError | None:
+        """Why the job of an update in place has another revision by now, unless that is a later update."""
+        own, now = self._own, self._revision
+        if not (own and now and self._is_updating) or now["id"] == own["id"]:
+            return None
+        if now["number"] <= own["number"]:
+            return JobFailed(f"revision {own['number']} of {own['name']} has lost to one that did not know of it")
+        return JobFailed(now["failure"]) if now["failure"] else None
 
     @property
     def revision(self) -> int:
@@ -119,9 +134,15 @@ class Handle:
         """
         if unless_shared is None:
             if self._unanswered_cancel is None and not self._withdrawn:
-                self._unanswered_cancel = pb.JobRef(job=self.id, unless_shared=self._submitted, name=self._name)
+                self._unanswered_cancel = self._withdrawal(unless_shared=self._submitted)
             return self._unanswered_cancel
-        return pb.JobRef(job=self.id, unless_shared=unless_shared, keep_alive_s=keep_alive_s, name=self._name)
+        return self._withdrawal(unless_shared=unless_shared, keep_alive_s=keep_alive_s)
+
+    def _withdrawal(self, *, unless_shared: bool, keep_alive_s: float = 0.0) -> pb.JobRef:
+        name, revision = self._name if self._revision else "", self._own["id"] if self._own else ""
+        return pb.JobRef(
+            job=self.id, unless_shared=unless_shared, keep_alive_s=keep_alive_s, name=name, revision=revision
+        )
 
     def _note_cancelled(self, status: JobStatus, unless_shared: bool | None) -> None:
         """Record the peer's reply to a cancellation."""
@@ -140,7 +161,7 @@ class Handle:
         """Build the error for a job that did not become ready in time."""
         last = self._last
         loaded = f", {last.loaded_bytes} of {last.total_bytes} bytes loaded" if last.total_bytes else ""
-        if (own := self._revision) and self._awaited and last.state == JobState.READY:
+        if (own := self._revision) and self._is_updating and last.state == JobState.READY:
             return DeadlineExceeded(f"{own['name']} still waited for {own['pending']} after {timeout_s:g} s")
         return DeadlineExceeded(f"job {last.id} was still {last.state} after {timeout_s:g} s{loaded}")
 

@@ -542,9 +542,11 @@ class RevisionReport(TypedDict):
     name: str
     service: str
     number: int
+    #: Tells two revisions of one number apart, as two sides of a partition may make.
+    id: str
     #: "trial" or "awaited" while it loads, of which only the second makes requests wait; "current"; or "replaced".
     standing: str
-    #: What its update still waits for; empty once that is complete. Only the job's owner tells.
+    #: What its update still waits for; empty once that is complete. Of an update in place only its owner tells.
     pending: str
     #: If it has undone an update in place: why. Only the job's owner tells.
     failure: str

@@ -200,6 +200,8 @@ def test_apply_makes_the_mesh_match_a_file_and_removes_only_if_asked(fleet, tmp_
         assert served() == {"prod": "v2.gguf", "test": "v2.gguf"}
         assert apply({"prod": "v2.gguf"}, "--prune") == (0, {"prod": "unchanged", "test": "remove"})
         assert served() == {"prod": "v2.gguf"}
+        assert apply({"renamed": "v2.gguf"}, "--prune") == (0, {"renamed": "create", "prod": "remove"})
+        assert served() == {"renamed": "v2.gguf"}
 
 
 def test_clients_see_no_error_if_the_owner_is_killed_in_mid_update(fleet, tmp_path):

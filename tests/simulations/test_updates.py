@@ -114,6 +114,7 @@ def test_stopping_a_service_also_stops_its_update():
     with serving() as service:
         (job,) = service.mesh.jobs()
         service.submit("b", V2, wait=False)
+        service.mesh.wait(1)
 
         async def cancel(client):
             await (await client.job(NAME)).cancel()
@@ -166,3 +167,72 @@ def test_an_update_leaves_a_job_to_the_submissions_that_share_it():
         assert service.holder_at("c").number == status.revision == 2
         service.submit("a", V2, name="other")
         mesh.until(lambda: job.ended)
+
+
+def test_the_handle_of_a_replaced_submission_follows_the_name_and_withdraws_nothing():
+    async def work(client):
+        old = await client.job(NAME)
+        held = await client.submit(V1, name=NAME)
+        new = await client.submit(V2, name=NAME)
+        await new.wait()
+        await held.cancel()
+        with pytest.raises(RequestError, match="would end with this command"):
+            await client.submit(V3, name=NAME, foreground=True)
+        return (await old.refresh()).id, new.id
+
+    with serving() as service:
+        assert service.mesh.ask("b", work, USER) == (service.settled().id,) * 2
+
+
+def test_an_update_goes_on_without_its_base_and_has_the_grants_made_meanwhile():
+    with serving() as service:
+        (job,) = service.mesh.jobs()
+        service.submit("b", V2, wait=False)
+        service.mesh.wait(1)
+
+        async def work(client):
+            await (await client.job(NAME)).grant("bob")
+            await (await client.job(job.id)).cancel()
+
+        service.mesh.ask("a", work, USER)
+        service.mesh.wait(2)
+        assert job.ended and service.holder_at("c").standing == "awaited"
+        assert service.settled().rights.granted == {"bob"}
+
+
+def test_the_loser_of_two_updates_is_told_although_it_asks_late():
+    async def work(client):
+        loser = await client.submit(V2, name=NAME)
+        await (await client.submit(V3, name=NAME)).wait()
+        with pytest.raises(JobFailed, match="revision 2 of prod was given up"):
+            await loser.wait()
+
+    with serving() as service:
+        service.mesh.ask("b", work, USER, within_s=90)
+        assert service.settled().model == V3
+
+
+def test_nobody_else_gets_the_name_of_a_protected_service_whose_owner_is_down():
+    with serving(constraints={"private": True}) as service:
+        service.mesh.stop("a")
+        service.mesh.wait(30)
+        with pytest.raises(NotAllowed, match=r"the name prod is taken: .* and a is down"):
+            service.submit("b", V2, user="bob")
+        with pytest.raises(RequestError, match="needs more of a name"):
+            service.submit("b", V2, name=":latest")
+        service.mesh.start("a")
+        assert service.settled().names == [NAME]
+
+
+def test_an_update_in_place_that_gets_nowhere_is_undone():
+    async def work(client):
+        job = await client.submit(V1, "auto", {"replicas": 2}, name=NAME)
+        service.mesh.simulation.after(0.1, service.mesh.sites["b"].kill)
+        with pytest.raises(JobFailed, match="revision 2 of prod was undone: it has waited in vain for"):
+            await job.wait(200)
+
+    with serving("ab") as service:
+        service.ask_at("a")
+        service.mesh.ask("a", work, USER, within_s=200)
+        job = service.settled()
+        assert (job.revisions[0].number, len(job.rings), service.seen()) == (3, 1, [V1])

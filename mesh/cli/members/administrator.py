@@ -59,7 +59,7 @@ class Administrator:
         """
 
         def changed(mesh: Mesh) -> JobStatus:
-            act(handle := Job(mesh, job.last))
+            act(handle := Job(mesh, job.last, name=typed))
             return handle.last
 
         if typed == job.id:

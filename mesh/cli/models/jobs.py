@@ -16,7 +16,7 @@ from mesh.cli.models.modelfile import modelfile_options
 from mesh.cli.models.on_request import named_job
 from mesh.cli.models.plan import ConstraintsOption, Model, Strategy
 from mesh.cli.models.timings import Timings, show_timings
-from mesh.cli.models.updates import AcceptPause, Widen, end_with_its_updates, note_update, note_updated
+from mesh.cli.models.updates import AcceptPause, Widen, note_update, note_updated
 from mesh.cli.pauses import reporting_pauses
 from mesh.cli.progress import Timeout, drop, load_or_drop, load_or_leave, ring_of, submitting
 from mesh.errors import ConfigError, MeshError, RequestError
@@ -238,11 +238,12 @@ def cancel(job: JobArgument, *, peer: Peer = None, json: Json = False, debug: De
 
     Example: mesh cancel smollm2:135m
     """
+    from mesh.cli.members.administrator import Administrator
     from mesh.cli.named import job_named
     from mesh.client.blocking import Mesh
 
     with Mesh(peer) as mesh:
-        status = end_with_its_updates(mesh, job_named(mesh, job), job)
+        status = Administrator(mesh, "cancel").change(job_named(mesh, job), job, lambda found: found.cancel())
         if json:
             print_json(status.to_dict())
             return

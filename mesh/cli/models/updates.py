@@ -10,7 +10,7 @@ import typer
 
 from mesh.cli.frame import REPORTER, Debug, Json, Peer, note, print_json, printable
 from mesh.cli.progress import Timeout, load_or_leave, waiting
-from mesh.errors import ConfigError, JobNotFound, MeshError
+from mesh.errors import ConfigError, MeshError
 from mesh.names.forms import name_key
 from mesh.protocol.documents import UpdatePreview
 from mesh.protocol.job_states import ENDED
@@ -81,7 +81,7 @@ def apply(
 
     Example: mesh apply services.toml --dry-run
     """
-    from mesh.client.blocking import Mesh
+    from mesh.client.blocking import Job, Mesh
 
     entries, results, errors = _read_entries(file), list[dict[str, Any]](), list[MeshError]()
     with Mesh(peer) as mesh:
@@ -111,7 +111,7 @@ def apply(
         # A service may be missing from the file because the entry that has failed was to take its place.
         for name, job in _unlisted(mesh, entries).items() if prune and not errors else ():
             if not dry_run:
-                _remove(mesh, name, job)
+                Job(mesh, job, name=name).cancel(unless_shared=True)
             results.append({"name": name, "action": "remove"})
             if not json:
                 print(printable(f"{name}: {'would end' if dry_run else 'ended'}"), flush=True)
@@ -162,14 +162,17 @@ def _apply_unnamed(
     for job in (Job(mesh, each).refresh() for each in mesh.lookup(model).serving):
         found = mesh.describe(job.id)
         has_users = set(entry.users) <= set(job.granted) and bool(entry.users or not job.granted)
-        if has_users and not job.keep_alive_s and (found["strategy"], found["constraints"]) == (entry.strategy, told):
+        is_held = not (job.keep_alive_s or job.names)  # a service may be updated or pruned
+        if has_users and is_held and (found["strategy"], found["constraints"]) == (entry.strategy, told):
             return preview
     if dry_run:
         plan = mesh.plan(model, entry.strategy, entry.constraints)
         preview["sites"], preview["loaded_bytes"] = list(plan.sites), sum(plan.needed_bytes.values())
         preview["price_per_hour"] = plan.predicted.price_per_hour
     else:
-        load_or_leave(mesh.submit(model, entry.strategy, entry.constraints, users=entry.users), timeout_s)
+        load_or_leave(own := mesh.submit(model, entry.strategy, entry.constraints, users=entry.users), timeout_s)
+        if own.shared:
+            return preview
     preview["action"] = "create"
     return preview
 
@@ -179,30 +182,6 @@ def _unlisted(mesh: Mesh, entries: tuple[ServedModel, ...]) -> dict[str, JobStat
     listed = {name_key(entry.name) for entry in entries}
     jobs = (job for job in mesh.jobs() if job.state not in ENDED and not job.workload)
     return {name: job for job in jobs for name in job.names if name_key(name) not in listed}
-
-
-def _remove(mesh: Mesh, name: str, status: JobStatus) -> None:
-    from mesh.client.blocking import Job
-
-    if len(status.names) > 1:
-        raise ConfigError(f"{name} shares job {status.id} with another name: `mesh cancel {status.id}` ends them all")
-    end_with_its_updates(mesh, Job(mesh, status), name)
-
-
-def end_with_its_updates(mesh: Mesh, job: Job, typed: str) -> JobStatus:
-    """End a job. If it was `typed` as the name of its service, also end the revisions that would take its place."""
-    from mesh.cli.members.administrator import Administrator
-    from mesh.client.blocking import Job
-
-    administrator = Administrator(mesh, "cancel")
-    services = {each["service"] for each in job.last.revisions if name_key(each["name"]) == name_key(typed)}
-    others = [each for each in (mesh.jobs() if services else ()) if each.id != job.id and each.state not in ENDED]
-    ended = administrator.change(job, typed, lambda found: found.cancel())
-    for other in others:
-        if any(each["service"] in services and each["standing"] != "replaced" for each in other.revisions):
-            with suppress(JobNotFound):
-                administrator.change(Job(mesh, other), other.id, lambda found: found.cancel())
-    return ended
 
 
 def _follow(job: Job, timeout_s: float | None) -> UpdatePreview:

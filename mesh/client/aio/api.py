@@ -15,7 +15,7 @@ from mesh.client.handle import Handle, warn_of, watch_ended
 from mesh.client.progress_bar import ProgressBar
 from mesh.client.prompts import PARTS_AT_ONCE, count_of, pooling_parts, prompt_request
 from mesh.client.spec import job_spec
-from mesh.errors import DeadlineExceeded, MeshError, PeerBusy, RequestError
+from mesh.errors import DeadlineExceeded, JobNotFound, MeshError, PeerBusy, RequestError
 from mesh.protocol.documents import (
     Event,
     FreedSpace,
@@ -533,12 +533,19 @@ class Job(Handle):
         Returns:
             The current status, which the handle also keeps as `last`.
         """
-        self._last = await self.mesh._fetch_status(self._reference)
+        self._note_status(await self.mesh._fetch_status(self._reference))
         return self._last
 
     async def _present_id(self) -> str:
         """The id of the job that the handle stands for now."""
         return (await self.refresh()).id if self._service else self.id
+
+    async def _other_jobs(self) -> list[str]:
+        """The ids of the jobs that may come to serve the handle's service in place of its present one."""
+        jobs = await self.mesh.jobs() if self._service else []
+        live = (job for job in jobs if job.id != self.id and job.failure is None)
+        revisions = ((job.id, each) for job in live for each in job.revisions)
+        return [job for job, each in revisions if each["service"] == self._service and each["standing"] != "replaced"]
 
     async def watch(self, timeout_s: float = WAIT_S) -> AsyncGenerator[JobStatus]:
         """Follow the job until it ends.
@@ -554,7 +561,7 @@ class Job(Handle):
         """
         async with aclosing(self.mesh._watch(self._reference, timeout_s)) as statuses:
             async for status in statuses:
-                self._last = status
+                self._note_status(status)
                 yield status
 
     async def wait(self, timeout_s: float | None = None) -> Self:
@@ -819,6 +826,9 @@ class Job(Handle):
         """
         request = pb.GrantRequest(job=await self._present_id(), users=users)
         self._last = JobStatus.from_wire(await self.mesh._ask_owner("Grant", request, "grant"))
+        for job in await self._other_jobs():
+            with suppress(JobNotFound):
+                await self.mesh._ask_owner("Grant", pb.GrantRequest(job=job, users=users), "grant")
 
     async def cancel(self, *, unless_shared: bool | None = None, keep_alive_s: float = 0.0) -> None:
         """End the job and free its devices, or withdraw your submission of a job that others share.
@@ -826,7 +836,9 @@ class Job(Handle):
         Args:
             unless_shared: True withdraws one submission, and the job runs until its last one is withdrawn. False ends
                 the job for everybody. By default a handle from `submit` withdraws its own submission, once, and a
-                handle from `Mesh.job` ends the job for everybody.
+                handle from `Mesh.job` ends the job for everybody. An update takes the place of a submission, which
+                then has nothing to withdraw. With the handle of a service from `Mesh.job`, True ends the service, and
+                leaves its job to other submissions.
             keep_alive_s: With `unless_shared=True`, how many seconds without a request the job stays after its last
                 submission is withdrawn.
 
@@ -840,5 +852,8 @@ class Job(Handle):
             return
         if request.unless_shared:
             self.mesh._identified(request)
+        for job in await self._other_jobs() if not (request.unless_shared and request.revision) else ():
+            with suppress(JobNotFound):
+                await self.mesh._ask_owner("Cancel", pb.JobRef(job=job), "cancel", CANCEL_S)
         reply = await self.mesh._ask_owner("Cancel", request, "cancel", CANCEL_S, anywhere=not unless_shared)
         self._note_cancelled(JobStatus.from_wire(reply), unless_shared)

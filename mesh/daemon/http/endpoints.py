@@ -125,6 +125,8 @@ class RoutedRequest(NamedTuple):
     body: ParsedBody
     job: JobLocation
     requests: list[mesh_pb2.GenerateRequest]
+    #: The revisions that its requests have reached, which an update may have made others than that of `job`.
+    reached: list[str]
 
     @property
     def model(self) -> str:
@@ -135,7 +137,7 @@ class RoutedRequest(NamedTuple):
     def revision(self) -> str:
         """How the response names the revision of its job; empty if the job serves no service."""
         service = service_called(self.job, self.model) or next(iter(self.job.services), None)
-        return "" if service is None else service.system_fingerprint
+        return self.reached[-1] if self.reached else "" if service is None else service.system_fingerprint
 
 
 class _Envelope(msgspec.Struct):
@@ -244,7 +246,7 @@ class ApiHandlers:
             if name not in self._logged and len(self._logged) < _MAX_LOGGED:
                 self._logged.add(name)
                 _log.info("HTTP requests have an unknown field %r, which is ignored", name[:_SHOWN])
-        return RoutedRequest(kind, body, job, requests)
+        return RoutedRequest(kind, body, job, requests, [])
 
     async def _expected(
         self, kind: str, call: AuthenticatedRequest, body: ParsedBody
@@ -345,10 +347,10 @@ class ApiHandlers:
             return None
 
         async def collect(index: int, event: mesh_pb2.GenerateEvent) -> None:
-            response.revision = event.revision or response.revision
             response.choices[index].add(event)
 
         await self._generate(routed, call, collect)
+        response.revision = routed.revision
         return JSONResponse(response.whole())
 
     async def _stream(
@@ -367,7 +369,9 @@ class ApiHandlers:
             return "".join(framing.event(document, event_id) for document in documents if (event_id := ids.next(index)))
 
         async def on_event(index: int, event: mesh_pb2.GenerateEvent) -> None:
-            choice, response.revision = response.choices[index], event.revision or response.revision
+            choice = response.choices[index]
+            if event.revision:
+                response.revision = event.revision
             new = choice.add(event)
             # In one piece, because a keep-alive in between would be ahead of the remaining events.
             text = ""
@@ -426,6 +430,7 @@ class ApiHandlers:
             async with aclosing(self._loading_again(routed, request, call)) as events:
                 async for event in events:
                     records[index].add(event, trio.current_time())
+                    routed.reached.extend(filter(None, [event.revision]))
                     await on_event(index, _adjusted(event, routed))
 
         with _naming_prompt(routed.kind):

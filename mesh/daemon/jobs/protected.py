@@ -91,6 +91,11 @@ class ProtectedJobs:
             self.refresh()
         return {job: each for job, each in self._absent.items() if user in each.users}
 
+    def all_absent(self) -> dict[str, ProtectedJob]:
+        """The protected jobs of all users that gossip does not have now, by id."""
+        self.refresh()
+        return self._absent
+
     def give_up(self, job: str, user: str) -> None:
         """End the protection of an `absent` job for one user, until gossip has the job again."""
         known = dict(self.known)

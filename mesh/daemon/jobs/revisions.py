@@ -143,8 +143,9 @@ class PublishedRevision(Struct, frozen=True, omit_defaults=True):
             name=self.name,
             service=self.service,
             number=self.number,
+            id=self.id,
             standing=str(self.standing),
-            pending=pending,
+            pending="its trial request" if self.is_on_trial else pending,
             failure=failure,
         )
 

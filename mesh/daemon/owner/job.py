@@ -38,7 +38,6 @@ from topology.search.drafted import billions
 MAX_KEEP_ALIVE_S = 1e6
 #: How many idempotency keys of a job are remembered: a client retries within seconds.
 MAX_IDEMPOTENCY_KEYS = 4
-_TRIAL = "its trial request"
 
 
 @dataclass(eq=False)
@@ -332,6 +331,11 @@ class OwnedJob(RingSet):
             left = revision.submissions | {user.name: revision.submissions[user.name] - 1}
             self.set_revision(replace(revision, submissions=left))
 
+    def drop_name(self, revision: Revision) -> None:
+        """Stop serving a service, whose submissions go with its name."""
+        self.rights.forget(revision.submissions)
+        self.set_revision(replace(revision, standing=Standing.REPLACED, submissions={}, pending=""))
+
     def add_idempotency_key(self, key: str) -> None:
         """Remember the id of a client's call, and forget the oldest beyond `MAX_IDEMPOTENCY_KEYS`."""
         self.idempotency_keys = (*self.idempotency_keys, key)[-MAX_IDEMPOTENCY_KEYS:]
@@ -407,7 +411,7 @@ class OwnedJob(RingSet):
         return next((ring.waiting for ring in self.listed_rings if ring.is_stuck), "")
 
     def _revisions_json(self) -> str:
-        reports = [each.report(_TRIAL if each.is_on_trial else each.pending, each.failure) for each in self.revisions]
+        reports = [each.report(each.pending, each.failure) for each in self.revisions]
         return json.dumps(reports) if reports else ""
 
     def _plan_json(self) -> str:

@@ -39,7 +39,7 @@ from mesh.daemon.jobs.memory import Claim, Verdict, quota_victims, verdict_on
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.quotas import Meter, check_jobs, to_unload
-from mesh.daemon.jobs.revisions import Revision
+from mesh.daemon.jobs.revisions import Revision, Standing
 from mesh.daemon.jobs.rights import LOCAL, Rights, User
 from mesh.daemon.jobs.sleepers import awaited, cheapest, passed_over
 from mesh.daemon.owner.coordinator import Coordinator, Revive
@@ -544,13 +544,23 @@ class Registry:
         return coordinator
 
     def take_back(
-        self, user: User, job_id: str, *, keep_alive_s: float = 0.0, request: str = "", name: str = ""
+        self,
+        user: User,
+        job_id: str,
+        *,
+        keep_alive_s: float = 0.0,
+        request: str = "",
+        name: str = "",
+        revision: str = "",
     ) -> Workload:
-        """Withdraw one of the user's submissions, which was made under `name` if that is given.
+        """Withdraw one of the user's submissions, and return the job's coordinator.
 
-        Returns the job's coordinator. If no other submission holds the job, it ends, which `Workload.cancelled` shows.
+        If no other submission holds the job, it ends, which `Workload.cancelled` shows.
         With `keep_alive_s` it stays until it has had no requests for that long. A retry with the same idempotency key
         `request` changes nothing.
+
+        A submission under a `name` is gone already unless the job still has the `revision` with that id. Without a
+        `revision`, the job loses the name and all submissions under it.
 
         Raises JobNotFound, NotAllowed, and RequestError if `keep_alive_s` is out of bounds.
         """
@@ -559,7 +569,16 @@ class Registry:
         coordinator = self.get(job_id)
         job = coordinator.job
         rights = coordinator.job.rights
-        if request in job.idempotency_keys:
+        own = job.revision_of(name) if name else None
+        is_gone = own is not None and (own.standing is Standing.REPLACED or revision not in ("", own.id))
+        if request in job.idempotency_keys or is_gone:
+            return coordinator
+        if own is not None and not revision:
+            rights.check_end(job.id, user)
+            job.drop_name(own)
+            if job.is_replaced:
+                self.withdraw(job.id)
+            self._on_change()
             return coordinator
         if not rights.decides_keep_alive(user):
             keep_alive_s = job.keep_alive_s or keep_alive_s

@@ -40,12 +40,12 @@ from mesh.daemon.services.following import ServiceRequests
 from mesh.daemon.services.search import LOST, JobMoved, KnownOwner, NotForwarded, OwnerSearch
 from mesh.daemon.serving.servers import JobServers
 from mesh.daemon.trust.guard import Caller, user_of
-from mesh.errors import JobFailed, JobNotFound, PeerBusy, PeerUnreachable
+from mesh.errors import JobFailed, JobNotFound, NotAllowed, PeerBusy, PeerUnreachable
 from mesh.models.gguf_names import without_gguf
 from mesh.names.entries import JobLocation, ServiceName
 from mesh.names.fingerprint import Fingerprint
 from mesh.names.refusals import owner_down
-from mesh.names.rules import is_in_catalog
+from mesh.names.rules import is_among, is_in_catalog
 from mesh.protocol.job_states import RELOAD, JobState
 from mesh.rpc.channel import CANCEL_S, PLAN_S, PUBLISH_S, VERIFY_S, Connection
 from mesh.rpc.client_bridge import ReplyStream, unary
@@ -229,6 +229,14 @@ class AnyJob:
 
     def _absent(self, user: User) -> dict[str, ProtectedJob]:
         return {} if self._protected is None else self._protected.absent(user.name)
+
+    def check_name_is_free(self, name: str, user: User) -> None:
+        """Raise NotAllowed if a name is that of another user's protected job whose owner is down."""
+        for job_id, job in ({} if self._protected is None else self._protected.all_absent()).items():
+            if is_among(name, job.names) and not Rights(job.submitter, is_inherited=self._has_identity).owned_by(user):
+                raise NotAllowed(
+                    f"the name {name} is taken: job {job_id} is {job.submitter}'s, and {job.owner} is down"
+                )
 
     def absent_statuses(self, user: User) -> Iterator[mesh_pb2.JobStatus]:
         """Yield the status of each protected job of the user whose owner is down. Such a job counts as failed."""
@@ -454,7 +462,7 @@ class AnyJob:
         """Yield a job's status after every change, also across a change of owner."""
         if request.service:
             holder = self.services().by_id(request.service)
-            is_meant = holder is not None and holder.revision.number >= request.revision
+            is_meant = holder is not None and request.revision in ("", holder.revision.id, *holder.revision.after)
             request = mesh_pb2.JobRef(job=holder.job if holder and is_meant else request.job)
         search = OwnerSearch(request.job, owners=self)
         while True:

@@ -41,7 +41,7 @@ from mesh.daemon.services.any_job import AnyJob, status_from_gossip
 from mesh.daemon.services.bodies import parse_object
 from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.daemon.services.server import CallContext
-from mesh.daemon.services.updates import Outcome, ServiceUpdates
+from mesh.daemon.services.updates import Outcome, ServiceUpdates, repeated
 from mesh.daemon.trust.guard import Caller, user_of
 from mesh.errors import MeshError, ModelError, NotAllowed, PeerUnreachable, PlanError, RequestError
 from mesh.identity.users.tokens import LOCAL
@@ -235,6 +235,7 @@ class MeshServicer:
             MeshError: The registry refuses the job. `Registry.submit` and `ServiceUpdates.submit` list the reasons.
         """
         if (earlier := await self._jobs.submitted(request.request)) is not None:
+            earlier.update_json = json.dumps(repeated(request.name, earlier)) if request.name else ""
             return earlier
         if request.failed_over:
             self._check_may_own(request)
@@ -269,17 +270,15 @@ class MeshServicer:
 
     async def start(self, request: mesh_pb2.JobSpec, user: User) -> tuple[OwnedJob, bool]:
         """Start a job for a resolved submission, or join an equal one. Returns it, and whether it existed."""
-        modelfile = await self._modelfile(request.model, user)
-
-        async def has_same_modelfile(job_id: str) -> bool:
-            """Whether a job may get the submission's name. All names of a job have the Modelfile of its model."""
-            return await self._modelfile(job_id, user) == modelfile
-
         asked = user, request.model, request.strategy, _constraints(request)
         named: dict[str, Any] = {"others": request.users, "name": request.name, "index": request.index}
         if request.alone:
             return self._registry.submit(*asked, **named, alone=True), False
-        return await self._registry.share(*asked, **named, takes_name=has_same_modelfile)
+        return await self._registry.share(*asked, **named, takes_name=partial(self.has_modelfile, request, user))
+
+    async def has_modelfile(self, request: mesh_pb2.JobSpec, user: User, job: str) -> bool:
+        """Whether a job has the Modelfile of a resolved submission. All names of a job have that of its model."""
+        return await self._modelfile(job, user) == await self._modelfile(request.model, user)
 
     @property
     def _service_updates(self) -> ServiceUpdates:
@@ -440,7 +439,12 @@ class MeshServicer:
                 return ended
             if request.unless_shared:
                 coordinator = self._registry.take_back(
-                    user, request.job, keep_alive_s=request.keep_alive_s, request=request.request, name=request.name
+                    user,
+                    request.job,
+                    keep_alive_s=request.keep_alive_s,
+                    request=request.request,
+                    name=request.name,
+                    revision=request.revision,
                 )
             elif request.unload:
                 coordinator = await self._registry.unload(user, request.job)

@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from dataclasses import replace as with_fields
 from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
@@ -63,6 +64,9 @@ class Submissions(Protocol):
     async def start(self, request: mesh_pb2.JobSpec, user: User) -> tuple[OwnedJob, bool]:
         """Start a job for a resolved submission, or join an equal one. Returns it, and whether it existed."""
 
+    async def has_modelfile(self, request: mesh_pb2.JobSpec, user: User, job: str) -> bool:
+        """Whether a job has the Modelfile of a resolved submission."""
+
 
 class Outcome(NamedTuple):
     """What a submission has done, or would do. It has led to a `job` of this peer, or to the `status` of any."""
@@ -84,6 +88,7 @@ class _Update:
     #: See `Revision.entries`.
     entry: tuple[str, str]
     is_dry_run: bool
+    submissions: Submissions
     #: The jobs of the service, the highest rank first.
     carriers: list[Carrier] = field(default_factory=list)
     #: Why its model cannot be had at this site, if it means the weights that the service has.
@@ -137,38 +142,41 @@ class ServiceUpdates:
             ModelError: Its model cannot be read, or the weights of a rollback are gone.
             MeshError: As for any submission.
         """
+        if not name_key(request.name):
+            raise RequestError(f"name {request.name!r:.80}: a service needs more of a name than that")
         site, written = self._view.site, _normalised(request.constraints_json)
         key = entry_key(request.model or "-", request.name, request.strategy, written, request.users)
         user = user_of(caller, site)
-        update = _Update(request, caller, credential, user, (site if is_listed else "", key), is_dry_run)
+        update = _Update(request, caller, credential, user, (site if is_listed else "", key), is_dry_run, submissions)
         async with self._locks.setdefault(name_key(request.name), trio.Lock()):
             update.carriers = self._jobs.services().of(request.name)
             if update.carriers:
-                return await self._update(update, submissions)
+                return await self._update(update)
             if request.rollback or is_listed:
                 raise JobNotFound(f"no service is called {request.name!r:.80}: `mesh ps` lists all names")
-            return await self._create(update, submissions)
+            return await self._create(update)
 
-    async def _create(self, update: _Update, submissions: Submissions) -> Outcome:
+    async def _create(self, update: _Update) -> Outcome:
         request, user = update.request, update.user
-        constraints = await submissions.resolve(request, user)
+        self._jobs.check_name_is_free(request.name, user)
+        constraints = await update.submissions.resolve(request, user)
         if update.is_dry_run:
             plan = await self._registry.plan(request.model, request.strategy, constraints, user)
             return Outcome(_preview(request.name, CREATE, 1, plan=plan))
-        job, is_shared = await submissions.start(request, user)
+        job, is_shared = await update.submissions.start(request, user)
         revision = first_revision(job.id, request.name, _specification(request), self._wall())
         job.set_revision(revision.submitted(user.name, update.entry))
         self._on_change()
         return Outcome(_preview(request.name, CREATE, 1), job, is_shared=is_shared)
 
-    async def _update(self, update: _Update, submissions: Submissions) -> Outcome:
+    async def _update(self, update: _Update) -> Outcome:
         request, latest = update.request, update.carriers[0]
         serving = next((each for each in update.carriers if not each.revision.is_on_trial), latest)
         base = await self._base(update, serving.job)
         old, name = base.revision.specification, base.revision.name
         if update.entry[0] and base.revision.has_had(*update.entry):
             return Outcome(_preview(name, UNCHANGED, base.revision.number))
-        new, has_same_weights = await (self._former if request.rollback else self._asked)(update, base, submissions)
+        new, has_same_weights = await (self._former if request.rollback else self._asked)(update, base)
         if latest is not serving:
             with suppress(JobNotFound):  # it has just failed
                 trial = await self._base(update, latest.job)
@@ -178,6 +186,8 @@ class ServiceUpdates:
         lines = changes.described(old, new, has_new_weights=not has_same_weights)
         if not lines and latest is serving:
             return await self._order(update, base, "hold", new, [])
+        if request.foreground and base.is_lasting:
+            raise RequestError(f"{name} is a service that would end with this command: change it with `mesh submit`")
         # `private` means the site where it is submitted.
         moves_text = bool(new.constraints.get("private")) and base.owner != self._view.site
         is_in_place = (
@@ -211,12 +221,12 @@ class ServiceUpdates:
             )
         return widens
 
-    async def _asked(self, update: _Update, base: Base, submissions: Submissions) -> tuple[Specification, bool]:
+    async def _asked(self, update: _Update, base: Base) -> tuple[Specification, bool]:
         """The specification of a submission, and whether it has the weights of its base."""
         request, old = update.request, base.revision.specification
         typed = request.model
         try:
-            await submissions.resolve(request, update.user)
+            await update.submissions.resolve(request, update.user)
             return _specification(request), await self._has_weights(update, base, request.model)
         except (ModelError, NotAllowed) as error:
             # Any site can change a service's constraints, although its file may be at one site only.
@@ -226,7 +236,7 @@ class ServiceUpdates:
             update.missing = error
             return _specification(request), True
 
-    async def _former(self, update: _Update, base: Base, submissions: Submissions) -> tuple[Specification, bool]:
+    async def _former(self, update: _Update, base: Base) -> tuple[Specification, bool]:
         """The specification of a rollback, and whether it has the weights of its base."""
         request, revision = update.request, base.revision
         # The revision before one on trial is the one that serves.
@@ -238,9 +248,10 @@ class ServiceUpdates:
         request.model, request.strategy = former.model, former.strategy
         request.constraints_json, request.users[:] = json.dumps(former.constraints), sorted(former.users)
         try:
-            await submissions.resolve(request, update.user)
+            await update.submissions.resolve(request, update.user)
             if not await self._is_of(update, request.model, former):
                 raise ModelError(f"{shown(former.model)} is another file now")
+            has_same_weights &= await update.submissions.has_modelfile(request, update.user, base.job)
         except (ModelError, NotAllowed) as error:
             why = (
                 f"they were submitted at {weights.site}, so try it there" if weights.site != self._view.site else error
@@ -260,6 +271,8 @@ class ServiceUpdates:
     async def _has_weights(self, update: _Update, base: Base, model: str) -> bool:
         """Whether a submission's resolved model is what a job serves."""
         if base.is_outdated or update.missing is not None:
+            return False
+        if not await update.submissions.has_modelfile(update.request, update.user, base.job):
             return False
         adapters = _normalised(update.request.constraints_json).get("adapters", ())
         if base.job in self._registry and await self._registry.serves_same_files(
@@ -318,6 +331,8 @@ class ServiceUpdates:
         preview = _preview(before.name, action, number, lines, plan, pause_s=pause_s if action == PAUSE else 0.0)
         if update.is_dry_run:
             return Outcome(preview)
+        # Hashing and planning take time, in which another update may have narrowed what this one starts from.
+        await self._order(with_fields(update, is_dry_run=True), base, "hold", new, lines)
         revision = replace(
             before.followed_by(
                 replace(new, weights=Weights()), number=number, site=self._view.site, now_s=self._wall()
@@ -340,9 +355,11 @@ class ServiceUpdates:
         )
         try:
             if narrows:
+                await self._registry.wait_planned(update.user, job)  # a refused update narrows nothing
                 await self._order(update, base, "narrow", new, lines)
         except BaseException:
-            self._registry.withdraw(job.id)
+            if job.id in self._registry and not job.ended:
+                self._registry.withdraw(job.id)
             raise
         return Outcome(preview, job)
 
@@ -389,9 +406,14 @@ class ServiceUpdates:
 
         reply = await self._jobs.ask(job, update.caller, update.credential, call)
         try:
-            return decode_json(reply.json, Base)
-        except Malformed as error:
+            base = decode_json(reply.json, Base)
+            for specification in filter(None, (base.revision.specification, base.revision.previous)):
+                Constraints.parse(specification.constraints)
+            if base.plan is not None:
+                Plan.from_dict(base.plan)
+        except (ValueError, KeyError, TypeError, AttributeError, IndexError, OverflowError) as error:
             raise MeshError(f"the owner of job {job} does not say which revision it has: {error}") from None
+        return base
 
     async def _order(
         self, update: _Update, base: Base, action: Action, new: Specification, lines: list[str]
@@ -452,6 +474,12 @@ class ServiceUpdates:
         if order.dry_run and plan is not None:
             status.plan_json = json.dumps(plan.to_dict())
         return status
+
+
+def repeated(name: str, status: mesh_pb2.JobStatus) -> UpdatePreview:
+    """What the retry of a submission under a name does, whose first attempt has led to this job."""
+    revisions = json.loads(status.revisions_json or "[]")
+    return _preview(name, UNCHANGED, next((each["number"] for each in revisions if is_among(name, [each["name"]])), 0))
 
 
 def _normalised(constraints_json: str) -> dict[str, Any]:

@@ -297,11 +297,13 @@ class JobRef(_message.Message):
     unload: _builtins.bool
     """to Cancel: a protected job only frees its memory, until its next request"""
     service: _builtins.str
-    """to Watch: the id of a service, whose present job is meant in place of `job`,"""
-    revision: _builtins.int
-    """  if that has at least this revision"""
+    """to Watch: the id of a service, whose present job is meant in place of `job`"""
+    revision: _builtins.str
+    """the id of a revision. To Watch: the present job is meant only if it has this one or"""
     name: _builtins.str
-    """with unless_shared: the name under which the submission was made"""
+    """a later one. With unless_shared: the submission's, which an update may have replaced
+    with unless_shared: of the service. Without `revision`, all its submissions are meant
+    """
     def __init__(
         self,
         *,
@@ -311,7 +313,7 @@ class JobRef(_message.Message):
         request: _builtins.str = ...,
         unload: _builtins.bool = ...,
         service: _builtins.str = ...,
-        revision: _builtins.int = ...,
+        revision: _builtins.str = ...,
         name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015

@@ -173,7 +173,9 @@ class ListedModels:
         claims = [(own_claim(job), job.id, job.listed) for job in own]
         claims += [(claim_of(site, entry), job, entry.listed) for job, (site, entry) in self._elsewhere().items()]
         services = self._services()
-        named = {key: jobs[0].job for key, model in self._models.items() if (jobs := services.of(model.name))}
+        named = {
+            key: jobs[0].job for key, model in self._models.items() if model.name and (jobs := services.of(model.name))
+        }
         return {key: job for _, job, key in sorted(claims) if key} | named
 
     def _is_unlisted(self, job: OwnedJob) -> bool:

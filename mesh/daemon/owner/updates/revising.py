@@ -46,6 +46,8 @@ class Base(Struct, frozen=True):
     #: Whether it serves no other submission, and whether one of its further files was replaced.
     is_exclusive: bool
     is_outdated: bool
+    #: Whether a submission holds it that outlasts the command which made it.
+    is_lasting: bool
     plan: dict[str, Any] | None
     #: The memory of each listed ring by `site/device`, the oldest first, and that of all rings.
     ring_bytes: list[dict[str, int]]
@@ -148,12 +150,13 @@ class Reviser:
         return Base(
             job=job.id,
             owner=job.owner,
-            revision=revision.without_paths() if user.through else revision,
+            revision=revision if user.may_name_paths else revision.without_paths(),
             submitter=job.rights.submitter,
             granted=frozenset(job.rights.granted),
             listed=(job.listed, job.listed_by),
             is_exclusive=job.serves_only(revision),
             is_outdated=job.is_outdated,
+            is_lasting=bool(job.rights.lasting),
             plan=None if job.plan is None else dict(job.plan.to_dict()),
             ring_bytes=[ring.plan.needed_bytes for ring in job.listed_rings if ring.plan and ring.is_placed],
             held_bytes=_all_bytes(job),
@@ -175,7 +178,7 @@ class Reviser:
         if order.action == "revise":
             plan = await self._checked_plan(user, coordinator, revision.specification, new)
         _, revision = self._find(user, job_id, name)
-        if revision.id != order.revision:
+        if revision.id != order.revision or (plan is not None and not job.serves_only(revision)):
             raise PeerBusy(f"{name} has just been changed: try again")
         if order.dry_run:
             return plan
@@ -200,6 +203,8 @@ class Reviser:
         job, priority = coordinator.job, Constraints.parse(new.constraints).priority
         if coordinator.info is None or job.plan is None:
             raise PeerBusy(f"job {job.id} has no plan yet: try again")
+        if not changes.fits_in_place(old, new, job.plan):
+            raise PeerBusy(f"job {job.id} has just moved, and cannot take this update in place: try again")
         if priority > job.asked.priority:
             user.check_priority(priority)
         keys = changes.changed_keys(old.constraints, new.constraints)
@@ -225,8 +230,7 @@ class Reviser:
         """Bind a job to what a later revision narrows. That also holds if the later revision fails."""
         job, old, is_open = coordinator.job, own.specification, self._registry.is_open()
         if not job.serves_only(own):  # its other submissions have not asked for that, so it loses the name instead
-            job.rights.forget(own.submissions)
-            job.set_revision(replace(own, standing=Standing.REPLACED, submissions={}))
+            job.drop_name(own)
             return
         if changes.gained_users(job.rights.submitter, granted, job.rights.granted, is_open=is_open):
             common = changes.common_users(job.rights.submitter, job.rights.granted, granted, is_open=is_open)

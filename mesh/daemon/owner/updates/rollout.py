@@ -158,8 +158,8 @@ class Rollout:
         if above:
             winner = above[0].revision
             _fail(coordinator, f"revision {winner.number}, submitted at {winner.site or 'another site'}, is later")
-        elif is_stopped and len(carriers) == 1:
-            self._registry.withdraw(job.id)
+        elif is_stopped and len(carriers) == 1 and revision.standing is Standing.TRIAL:
+            _set(coordinator, replace(revision, standing=Standing.AWAITED))  # or the name would lead nowhere
         elif job.recovery_log.losses >= ATTEMPTS:
             _fail(coordinator, f"it has broken down {ATTEMPTS} times: {job.recovery_log.last_loss}")
         elif self._has_stalled(job, is_stalled=bool(job.lacking), for_s=limit_s):
@@ -234,9 +234,9 @@ class Rollout:
         """
         job = coordinator.job
         logger.info("job %s gives the name %s to job %s", job.id, revision.name, winner.job)
-        if winner.revision.service == revision.service or not revision.created_s:
-            job.rights.forget(revision.submissions)
-        _set(coordinator, replace(revision, standing=Standing.REPLACED, submissions={}, pending=""))
+        is_namesake = winner.revision.service != revision.service and bool(revision.created_s)
+        job.drop_name(replace(revision, submissions={}) if is_namesake else revision)
+        coordinator.on_change()
 
     async def _retire(self, coordinator: Coordinator) -> None:
         """End a replaced job once its answers are complete. Requests that it has not begun go on at the new job."""
