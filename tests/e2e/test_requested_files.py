@@ -393,14 +393,13 @@ def test_a_blobs_other_name_keeps_its_pin_stops_it_and_does_not_remove_it(fleet,
     assert "remove it with ollama" in command("rm", twin)
 
 
-def test_a_given_name_means_its_model_at_every_site_and_a_tie_is_refused(fleet, command):
+def test_a_given_name_means_its_model_at_every_site_and_new_weights_take_it_over(fleet):
     with mesh.connect(fleet.address("home")) as home, mesh.connect(fleet.address("laptop")) as laptop:
-        jobs = [home.submit("a", name="granite").wait(WAIT_S)]  # also a family of the catalog
+        home.submit("a", name="granite").wait(WAIT_S)  # also a family of the catalog
         until(lambda: loaded(fleet, "laptop"))
         assert laptop.plan("granite", constraints={"context": 1024}).model.name == "a"
-        jobs.append(home.submit("b", name="granite").wait(WAIT_S))
-    for refusal in (ask(fleet, "granite")["error"], *(command(verb, "granite", "hi") for verb in ("run", "generate"))):
-        assert all(job.id in refusal for job in jobs)
+        home.submit("b", name="granite").wait(WAIT_S)
+    assert ask(fleet, "granite") == "b"
 
 
 def test_a_site_lists_more_of_its_own_files_than_gossip_carries(fleet, root, command):

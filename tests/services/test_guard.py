@@ -107,7 +107,7 @@ def test_a_task_may_submit_at_most(role, of_task):
 
 
 @pytest.mark.parametrize("role", ["observe", "submit", "administer"])
-def test_of_all_methods_nine_are_passed_on_and_to_the_same_roles(role):
+def test_of_all_methods_eleven_are_passed_on_and_to_the_same_roles(role):
     direct = Principal("user", "ada", role, b"", 0)
     behind = replace(direct, through="fra")
     passed_on = []
@@ -121,8 +121,9 @@ def test_of_all_methods_nine_are_passed_on_and_to_the_same_roles(role):
         ["Watch", "Describe"],
         ["Verify", "Cancel", "Generate", "Abandon", "Tokenize"] if role != "observe" else [],
     )
+    updating = ["Revision", "Revise"] if role != "observe" else []
     before, after = (["Publish"], ["Give"]) if role == "administer" else ([], [])
-    assert passed_on == before + looking + using + after
+    assert passed_on == updating + before + looking + using + after
     assert not user_of(behind, "ams").administrator
     assert user_of(direct, "ams").administrator == (role == "administer")
 
@@ -215,6 +216,8 @@ def test_a_site_vouches_for_its_own_account_only_and_not_after_its_revocation(wo
         "Describe",
         "Verify",
         "Cancel",
+        "Revision",
+        "Revise",
         "Grant",
         "Generate",
         "Abandon",

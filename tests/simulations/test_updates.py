@@ -196,7 +196,7 @@ def test_an_update_goes_on_without_its_base_and_has_the_grants_made_meanwhile():
 
         service.mesh.ask("a", work, USER)
         service.mesh.wait(2)
-        assert job.ended and service.holder_at("c").standing == "awaited"
+        assert job.ended and service.holder_at("c").number == 2
         assert service.settled().rights.granted == {"bob"}
 
 

@@ -24,6 +24,7 @@ import trio
 from msgspec.structs import replace
 
 from mesh.common.codec import Malformed, decode_json, encode_json
+from mesh.daemon.jobs.ids import id_is_of
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.revisions import Carrier, Specification, Standing, Weights, entry_key, first_revision
 from mesh.daemon.jobs.rights import User
@@ -33,14 +34,16 @@ from mesh.daemon.owner.planning.estimates import first_load_s
 from mesh.daemon.owner.registry import NextRevision, Registry
 from mesh.daemon.owner.timing import CALL_S, GLANCE_S
 from mesh.daemon.owner.updates import changes
-from mesh.daemon.owner.updates.revising import Action, Base, Order, Reviser, breaks_privacy, root_of
+from mesh.daemon.owner.updates.revising import Action, Base, Order, Reviser, breaks_privacy
 from mesh.daemon.owner.updates.rollout import Rollout
+from mesh.daemon.owner.updates.room import BESIDE, BY_RING, PAUSE, Room, find_room
+from mesh.daemon.owner.updates.weights import has_weights_of
 from mesh.daemon.services.any_job import AnyJob
 from mesh.daemon.services.bodies import parse_object
 from mesh.daemon.trust.guard import Caller, user_of
 from mesh.errors import JobNotFound, MeshError, ModelError, NotAllowed, PlanError, RequestError
 from mesh.names.forms import name_key
-from mesh.names.rules import is_among, is_same_model
+from mesh.names.rules import is_among
 from mesh.protocol.documents import UpdatePreview
 from mesh.rpc.channel import PLAN_S, Connection
 from mesh.rpc.client_bridge import unary
@@ -49,8 +52,8 @@ from mesh.wire.v1 import mesh_pb2
 from topology import ConstraintError, Constraints, Plan
 from topology.units import format_duration
 
-#: The values of `UpdatePreview["action"]`.
-CREATE, UNCHANGED, IN_PLACE, BESIDE, BY_RING, PAUSE = "create", "unchanged", "in place", "beside", "by ring", "pause"
+#: The values of `UpdatePreview["action"]`, beside those of `Room.way`.
+CREATE, UNCHANGED, IN_PLACE = "create", "unchanged", "in place"
 #: A reply waits so long for the successors and the disk to have an update in place.
 _KEPT_S: Final = CALL_S
 
@@ -224,14 +227,16 @@ class ServiceUpdates:
     async def _asked(self, update: _Update, base: Base) -> tuple[Specification, bool]:
         """The specification of a submission, and whether it has the weights of its base."""
         request, old = update.request, base.revision.specification
-        typed = request.model
+        typed, is_resolved = request.model, False
         try:
             await update.submissions.resolve(request, update.user)
+            is_resolved = True
             return _specification(request), await self._has_weights(update, base, request.model)
         except (ModelError, NotAllowed) as error:
             # Any site can change a service's constraints, although its file may be at one site only.
-            is_known_only_there = request.model == typed and is_among(typed, [shown(old.model)])
-            if base.job in self._registry or not (typed == request.name or is_known_only_there):
+            is_own_name = typed == request.name and (request.model != typed or not is_resolved)
+            is_of_model = not is_resolved and is_among(typed, [shown(old.model)])
+            if id_is_of(base.job, self._view.site) or not (is_own_name or is_of_model):
                 raise
             update.missing = error
             return _specification(request), True
@@ -249,7 +254,8 @@ class ServiceUpdates:
         request.constraints_json, request.users[:] = json.dumps(former.constraints), sorted(former.users)
         try:
             await update.submissions.resolve(request, update.user)
-            if not await self._is_of(update, request.model, former):
+            info = await self._inspected(update)
+            if not await has_weights_of(former, request.model, info, self._view, site=self._view.site):
                 raise ModelError(f"{shown(former.model)} is another file now")
             has_same_weights &= await update.submissions.has_modelfile(request, update.user, base.job)
         except (ModelError, NotAllowed) as error:
@@ -279,39 +285,20 @@ class ServiceUpdates:
             self._registry.get(base.job), model, adapters
         ):
             return True
-        specification = base.revision.specification
 
         async def base_root() -> str:
             return (await self._base(update, base.job, with_root=True)).revision.specification.weights.root
 
-        return await self._is_of(update, model, specification, base_root)
-
-    async def _is_of(
-        self, update: _Update, model: str, other: Specification, root: Callable[[], Awaitable[str]] | None = None
-    ) -> bool:
-        """Whether a submission's model has the weights of a specification. `root()` finds their root hash.
-
-        Samples do not prove that: a fine-tune may differ in one tensor. So copies are hashed.
-        """
-        info, weights = await self._inspected(update), other.weights
-        if info.contents == weights.contents:
-            return True
-        if len(info.contents) > 1 or len(weights.contents) > 1:
-            return False
-        if info.fingerprint.local and weights.site == self._view.site and info.fingerprint == weights.fingerprint:
-            return True
-        samples = {info.fingerprint.sampled, weights.fingerprint.sampled}
-        if info.outline or (info.is_at_hub and "" in samples):
-            return is_same_model(shown(model), shown(other.model))
-        if len(samples - {""}) > 1:
-            return False
-        theirs = weights.root or (await root() if root else "")
-        return bool(theirs) and theirs == await root_of(self._view, model, info.content)
+        info = await self._inspected(update)
+        return await has_weights_of(
+            base.revision.specification, model, info, self._view, site=self._view.site, other_root=base_root
+        )
 
     async def _replace(self, update: _Update, base: Base, new: Specification, lines: list[str]) -> Outcome:
         """Start a new job for an update."""
         request, before = update.request, base.revision
-        action, plan, constraints, waits = await self._find_room(update, base, new)
+        action, plan, constraints = await self._find_room(update, base, new)
+        waits = action != BESIDE or len(update.carriers) > 1  # for memory that the service's other jobs have
         is_here = bool((await self._inspected(update)).fingerprint.local)
         pause_s = first_load_s(self._view.snapshot(), plan, self._view.site if is_here else "")
         granted = changes.granted_after(before.specification, new, base.granted)
@@ -363,35 +350,23 @@ class ServiceUpdates:
             raise
         return Outcome(preview, job)
 
-    async def _find_room(
-        self, update: _Update, base: Base, new: Specification
-    ) -> tuple[str, Plan, dict[str, Any], bool]:
-        """How a new job fits: the action, its plan, the constraints it begins with, and whether it waits for memory."""
-        info = await self._inspected(update)
-        own = {each.job for each in update.carriers}
-        trials = sum((Counter(self._jobs.held_bytes(job)) for job in own - {base.job}), Counter[str]())
+    async def _find_room(self, update: _Update, base: Base, new: Specification) -> Room:
+        """See `find_room`. The jobs that are on trial now will end, and sleeping sites count last."""
+        info, jobs = await self._inspected(update), {each.job for each in update.carriers}
+        trials = sum((Counter(self._jobs.held_bytes(job)) for job in jobs - {base.job}), Counter[str]())
 
         async def planned(constraints: dict[str, Any], freed: Mapping[str, int]) -> Plan:
             return await self._registry.plan_awake(
                 new.model, info, lambda: trials + Counter(freed), new.strategy, constraints
             )
 
-        with suppress(PlanError):
-            if own.isdisjoint((plan := await planned(new.constraints, {})).displaces):
-                return BESIDE, plan, new.constraints, bool(trials)
-        # From here on the update has to fit alone, or the service would end up with less than was asked for.
-        alone = await planned(new.constraints, base.held_bytes if base.is_exclusive else {})
-        if base.is_exclusive:
-            one_ring = changes.one_ring(new.constraints)
-            attempts: list[tuple[str, Mapping[str, int]]] = [(BESIDE, {})] if alone.replicas or alone.standbys else []
-            attempts += [(BY_RING, base.ring_bytes[-1])] if len(base.ring_bytes) > 1 else []
-            for action, freed in attempts:
-                with suppress(PlanError):
-                    plan = await planned(one_ring, freed)
-                    # A ring that is spread over what is left on many devices would keep the further rings off those.
-                    if own.isdisjoint(plan.displaces) and len(plan.shards) <= len(alone.shards):
-                        return action, plan, one_ring, bool(freed or trials)
-        return PAUSE, alone, new.constraints, True
+        try:
+            return await find_room(base, new.constraints, planned, jobs)
+        except PlanError:
+            if not self._view.sleepers.known():
+                raise
+        woken = await self._registry.plan(new.model, new.strategy, new.constraints, update.user)
+        return Room(BESIDE, woken, new.constraints)
 
     # ---------------------------------------------------------------- calls to the owner
 

@@ -66,7 +66,7 @@ class Sites:
             self.until(lambda: [job.state for job in self.jobs()] == ["ready"])
         return self.jobs()[0]
 
-    def ask(self, site, work, user="", within_s=40):
+    def ask(self, site, work, user="", **patience):
         """What a client at a site gets from `work(client)`, as its account or with the token of `user`."""
         found = []
 
@@ -78,7 +78,7 @@ class Sites:
                 client.close()
 
         process = VirtualProcess(self.simulation.clock, "client", site, run, on_end=found.append)
-        self.until(lambda: found, within_s)
+        self.until(lambda: found, **patience)
         if isinstance(found[0], BaseException):
             raise found[0]
         return found[0]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import Any, Literal
 
@@ -14,7 +13,7 @@ from msgspec.structs import replace
 
 from mesh.common.codec import Natural
 from mesh.daemon.host.weights.contents import WeightsOffer
-from mesh.daemon.jobs.peers import ClusterView, unheard
+from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.quotas import check_memory
 from mesh.daemon.jobs.revisions import Revision, Specification, Standing
 from mesh.daemon.jobs.rights import Rights, User
@@ -22,7 +21,8 @@ from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.updates import changes
-from mesh.errors import MeshError, NotAllowed, PeerBusy
+from mesh.daemon.owner.updates.weights import root_of
+from mesh.errors import NotAllowed, PeerBusy
 from topology import Constraints, Plan
 from topology.placement import to_leave
 
@@ -73,13 +73,6 @@ class Order(Struct, frozen=True):
     request: str = ""
     foreground: bool = False
     dry_run: bool = False
-
-
-async def root_of(view: ClusterView, model: str, content: str) -> str:
-    """The root hash of an inspected model, in hex, for which its files may be read. Empty if they have changed."""
-    with suppress(MeshError):
-        return WeightsOffer.read(await view.offer(model, content, unheard)).root.hex()
-    return ""
 
 
 def revise(coordinator: Coordinator, revision: Revision, granted: Collection[str], *, is_open: bool) -> None:
@@ -209,7 +202,8 @@ class Reviser:
             user.check_priority(priority)
         keys = changes.changed_keys(old.constraints, new.constraints)
         is_same_plan = not set(keys) - {"priority", "rebalance", "spare_weights", "recovery_timeout"}
-        if is_same_plan:  # so a service that waits for a site can still lose a user
+        # So a service that waits for a site can still lose a user, and one whose sites sleep wakes none.
+        if is_same_plan or (job.is_asleep and not job.is_unloaded):
             return job.plan
         freed = partial(_all_bytes, job)
         plan = await self._registry.plan_awake(job.model, coordinator.info, freed, new.strategy, new.constraints)
