@@ -160,6 +160,25 @@ def test_weights_that_replace_their_file_are_an_update_and_cannot_be_rolled_back
             hub.rollback("prod")
 
 
+def test_requests_wait_through_an_accepted_pause_and_through_a_narrower_privacy(fleet, tmp_path):
+    first, second = one_letter(tmp_path / "v1.gguf", "a"), one_letter(tmp_path / "v2.gguf", "b")
+    filling = {"sites": ["hub"], "context": 8192, "concurrency": 1, "kv_cache": "float16"}
+    with mesh.connect(fleet.address("hub")) as hub:
+        while sum(hub.plan(first, constraints=filling).needed_bytes.values()) < 140 << 20:  # of 256 MiB
+            filling["concurrency"] += 1
+        hub.submit(first, constraints=filling, name="prod").wait(WAIT_S)
+        known_everywhere(fleet)
+        with Askers(fleet, SITES) as askers:
+            askers.reach("a", 1)
+            with pytest.raises(mesh.PlanError, match=r"would pause it for about .* --accept-pause"):
+                hub.submit(second, constraints=filling, name="prod")
+            job = hub.submit(second, constraints=filling, name="prod", accept_pause=True).wait(WAIT_S)
+            askers.reach("b", 2)
+            assert hub.submit(second, constraints=filling | {"private": True}, name="prod").wait(WAIT_S).id == job.id
+            askers.reach("b", 3)
+    assert askers.saw_only(("a", 1), ("b", 2), ("b", 3))
+
+
 def test_a_user_updates_at_any_site_and_a_copy_of_the_file_changes_nothing(fleet, tmp_path):
     with Admin(fleet.address("hub")) as admin:
         token = admin.create_token("root", "administer", 3600)
