@@ -176,9 +176,8 @@ class Rollout:
             await trio.sleep(TICK_S)
         if why:
             _fail(coordinator, f"its trial request has failed: {why}")
-        if (
-            job.revisions[0].standing is Standing.TRIAL
-        ):  # the base is about to end, so this job has to outlast its owner
+        # The base is about to end, so this job has to outlast its owner.
+        if job.revisions[0].standing is Standing.TRIAL:
             began_at, successors = trio.current_time(), job.successors
 
             def are_behind() -> bool:
