@@ -158,12 +158,12 @@ def _apply_unnamed(
         price_per_hour=0.0,
         pause_s=0.0,
     )
-    told = {key: value for key, value in entry.constraints.items() if key not in ("draft", "adapters")}
+    shown = {key: value for key, value in entry.constraints.items() if key not in ("draft", "adapters")}
     for job in (Job(mesh, each).refresh() for each in mesh.lookup(model).serving):
         found = mesh.describe(job.id)
         has_users = set(entry.users) <= set(job.granted) and bool(entry.users or not job.granted)
         is_held = not (job.keep_alive_s or job.names)  # a service may be updated or pruned
-        if has_users and is_held and (found["strategy"], found["constraints"]) == (entry.strategy, told):
+        if has_users and is_held and (found["strategy"], found["constraints"]) == (entry.strategy, shown):
             return preview
     if dry_run:
         plan = mesh.plan(model, entry.strategy, entry.constraints)
@@ -187,10 +187,14 @@ def _unlisted(mesh: Mesh, entries: tuple[ServedModel, ...]) -> dict[str, JobStat
 def _follow(job: Job, timeout_s: float | None) -> UpdatePreview:
     """Show the progress of a submission under a name until its update is complete. Raises its error."""
     assert job.update is not None, "a peer says what a submission under a name does"
-    if job.update["action"] not in ("create", "unchanged"):
+    if _is_change(job.update):
         note_update(job.update)
     load_or_leave(job, timeout_s)
     return job.update
+
+
+def _is_change(update: UpdatePreview) -> bool:
+    return update["action"] not in ("create", "unchanged")
 
 
 def note_update(update: UpdatePreview) -> None:
@@ -201,7 +205,7 @@ def note_update(update: UpdatePreview) -> None:
 
 def note_updated(job: Job) -> None:
     """Say that the update of a handle is complete, if it has made one."""
-    if job.update is not None and job.update["action"] not in ("create", "unchanged") and not REPORTER.json:
+    if job.update is not None and _is_change(job.update) and not REPORTER.json:
         note(printable(f"{job.update['name']} serves revision {job.revision}"))
 
 

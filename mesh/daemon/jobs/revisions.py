@@ -38,6 +38,7 @@ from mesh.names.fingerprint import UNKNOWN, Fingerprint
 from mesh.names.forms import name_key
 from mesh.protocol.documents import RevisionReport
 from mesh.weights.locate import shown
+from topology import Constraints
 
 #: Length and number of a job's names: gossip publishes them.
 NAME_CHARACTERS, MAX_NAMES = 64, 4
@@ -172,6 +173,11 @@ class Revision(PublishedRevision, frozen=True, omit_defaults=True, kw_only=True)
     def published(self) -> PublishedRevision:
         """The part that gossip carries."""
         return PublishedRevision(*(getattr(self, field) for field in PublishedRevision.__struct_fields__))
+
+    def check(self) -> None:
+        """Raise ConstraintError if a received revision has invalid constraints, also among those of `previous`."""
+        for specification in filter(None, (self.specification, self.previous)):
+            Constraints.parse(specification.constraints)
 
     def followed_by(self, specification: Specification, *, number: int, site: str, now_s: float) -> Revision:
         """The next revision of its service, accepted at a site at a Unix time."""

@@ -26,7 +26,7 @@ from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.gossip.config import MAX_COUNTER
 from mesh.names.fingerprint import UNKNOWN
 from mesh.protocol.job_states import JobState
-from topology import Constraints, Plan
+from topology import Plan
 from topology.constraints import GOAL_KEYS
 
 #: The maximum memory of one device, the same bound as in gossip.
@@ -225,8 +225,7 @@ def check_job(job: OwnedJob) -> None:
     """Raise ValueError if a received job has out-of-bounds values, before this site plans by it and publishes it."""
     _ = job.wanted
     for revision in job.revisions:
-        for specification in filter(None, (revision.specification, revision.previous)):
-            Constraints.parse(specification.constraints)
+        revision.check()
     if max(len(job.names), len(job.revisions)) > MAX_NAMES or any(len(name) > NAME_CHARACTERS for name in job.names):
         raise ValueError("a job with more names, or longer ones, than it can have")
     are_counted = all(0 <= number < MAX_COUNTER for number in (job.counter, job.ownership.term))

@@ -50,6 +50,7 @@ from mesh.rpc.client_bridge import unary
 from mesh.weights.locate import shown
 from mesh.wire.v1 import mesh_pb2
 from topology import ConstraintError, Constraints, Plan
+from topology.survival.losses import site_of
 from topology.units import format_duration
 
 #: The values of `UpdatePreview["action"]`, beside those of `Room.way`.
@@ -97,6 +98,11 @@ class _Update:
     #: Why its model cannot be had at this site, if it means the weights that the service has.
     missing: MeshError | None = None
     info: ModelInfo | None = None
+
+    @property
+    def number(self) -> int:
+        """The number of the revision that it would make."""
+        return max(each.revision.number for each in self.carriers) + 1
 
 
 class ServiceUpdates:
@@ -314,7 +320,7 @@ class ServiceUpdates:
                 f"{format_duration(pause_s)} after its running answers; --accept-pause allows that"
             )
         action = PAUSE if must_pause else action
-        number = max(each.revision.number for each in update.carriers) + 1
+        number = update.number
         preview = _preview(before.name, action, number, lines, plan, pause_s=pause_s if action == PAUSE else 0.0)
         if update.is_dry_run:
             return Outcome(preview)
@@ -382,8 +388,7 @@ class ServiceUpdates:
         reply = await self._jobs.ask(job, update.caller, update.credential, call)
         try:
             base = decode_json(reply.json, Base)
-            for specification in filter(None, (base.revision.specification, base.revision.previous)):
-                Constraints.parse(specification.constraints)
+            base.revision.check()
             if base.plan is not None:
                 Plan.from_dict(base.plan)
         except (ValueError, KeyError, TypeError, AttributeError, IndexError, OverflowError) as error:
@@ -393,7 +398,7 @@ class ServiceUpdates:
     async def _order(
         self, update: _Update, base: Base, action: Action, new: Specification, lines: list[str]
     ) -> Outcome:
-        spec, number = update.request, max(each.revision.number for each in update.carriers) + 1
+        spec, number = update.request, update.number
         order = Order(
             action,
             base.revision.id,
@@ -485,7 +490,7 @@ def _preview(
         revision=number,
         changes=lines or [],
         widens=[],
-        sites=sorted({device.partition("/")[0] for device in plan.needed_bytes}) if plan else [],
+        sites=sorted({site_of(device) for device in plan.needed_bytes}) if plan else [],
         loaded_bytes=sum(plan.needed_bytes.values()) if plan else 0,
         price_per_hour=plan.predicted.price_per_hour if plan else 0.0,
         pause_s=pause_s if math.isfinite(pause_s) else 0.0,

@@ -185,9 +185,9 @@ def _fingerprint(coordinator: Workload) -> tuple[object, ...]:
     """
     job, rights = coordinator.job, coordinator.job.rights
     submissions = frozenset(rights.submissions.items()), frozenset(rights.foreground.items())
-    names, dials = (tuple(job.names), job.revisions, job.constraints), frozenset(job.dials.items())
+    names, dials = tuple(job.names), frozenset(job.dials.items())
     granted = frozenset(rights.granted)
-    keys = job.ownership.term, job.idempotency_keys, job.keep_alive_s, job.is_unloaded
+    keys = job.ownership.term, job.idempotency_keys, job.keep_alive_s, job.is_unloaded, job.revisions, job.constraints
     rings = [
         (
             ring.facts._replace(move=None),

@@ -28,7 +28,9 @@ REDUCED: Final = (*COPIES, "min_tokens_per_s")
 #: Those that say which sites see or keep text, and all that keep anything from a site.
 TEXT: Final = ("private", "trusted_sites", "trusted_layers", "disk_cache")
 PRIVACY: Final = ("sites", "regions", "exclude_sites", "exclude_regions", "trusted_only", *TEXT)
-_FOLLOWED: Final = (*COPIES, *PRIVACY, "priority", "rebalance", "spare_weights", "recovery_timeout")
+#: Those that a job follows on the plan that it has.
+_KEEPING_PLAN: Final = ("priority", "rebalance", "spare_weights", "recovery_timeout")
+_FOLLOWED: Final = (*COPIES, *PRIVACY, *_KEEPING_PLAN)
 
 
 def changed_keys(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
@@ -73,6 +75,16 @@ def fits_in_place(old: Specification, new: Specification, plan: Plan) -> bool:
     }
     keys = changed_keys(old.constraints, new.constraints)
     return old.strategy == new.strategy and all(is_kept.get(key, key in _FOLLOWED) for key in keys)
+
+
+def keeps_plan(old: Specification, new: Specification) -> bool:
+    """Whether an update in place changes no constraint that could need another plan."""
+    return all(key in _KEEPING_PLAN for key in changed_keys(old.constraints, new.constraints))
+
+
+def narrows_text(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
+    """Whether new constraints narrow which sites see or keep text, so that all workers start anew (rule 3)."""
+    return any(key in TEXT for key in widened(new, old))
 
 
 def _at_most(figure: float, limit: float | None) -> bool:

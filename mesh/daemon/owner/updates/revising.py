@@ -98,7 +98,7 @@ def _admit_only(coordinator: Coordinator, granted: Collection[str], *, is_open: 
 def _constrain(coordinator: Coordinator, new: Mapping[str, Any], keys: Collection[str]) -> None:
     """Give a job the values that `new` has for some constraints: rule 3 of `changes`."""
     job, values = coordinator.job, {key: new.get(key) for key in keys}
-    restarts = bool(set(changes.widened(job.constraints | values, job.constraints)) & set(changes.TEXT))
+    restarts = changes.narrows_text(job.constraints, job.constraints | values)
     if "mirror" in values:
         values["auto_mirror"] = None
     if "replicas" in values and not (values["replicas"] or new.get("survive")) and len(job.listed_rings) > 1:
@@ -200,10 +200,8 @@ class Reviser:
             raise PeerBusy(f"job {job.id} has just moved, and cannot take this update in place: try again")
         if priority > job.asked.priority:
             user.check_priority(priority)
-        keys = changes.changed_keys(old.constraints, new.constraints)
-        is_same_plan = not set(keys) - {"priority", "rebalance", "spare_weights", "recovery_timeout"}
         # So a service that waits for a site can still lose a user, and one whose sites sleep wakes none.
-        if is_same_plan or (job.is_asleep and not job.is_unloaded):
+        if changes.keeps_plan(old, new) or (job.is_asleep and not job.is_unloaded):
             return job.plan
         freed = partial(_all_bytes, job)
         plan = await self._registry.plan_awake(job.model, coordinator.info, freed, new.strategy, new.constraints)
@@ -238,9 +236,8 @@ class Reviser:
 
 def breaks_privacy(base: Base, new: Specification, view: ClusterView) -> bool:
     """Whether a job, as it runs now, gives a site what a specification keeps from that site."""
-    narrowed = changes.widened(new.constraints, base.revision.specification.constraints)
     leaving = to_leave(base.sites, view.recent(), Constraints.parse(new.constraints), view.trusts)
-    return bool(set(narrowed) & set(changes.TEXT) or leaving)
+    return bool(leaving) or changes.narrows_text(base.revision.specification.constraints, new.constraints)
 
 
 def _all_bytes(job: OwnedJob) -> dict[str, int]:

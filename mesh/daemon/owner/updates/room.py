@@ -11,7 +11,7 @@ from mesh.daemon.owner.updates.revising import Base
 from mesh.errors import PlanError
 from topology import Plan
 
-#: The values of `Room.way`, as users are told them.
+#: The values of `Room.way`, which `UpdatePreview` shows to users.
 BESIDE: Final = "beside"
 BY_RING: Final = "by ring"
 PAUSE: Final = "pause"
