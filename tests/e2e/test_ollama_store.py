@@ -7,6 +7,7 @@ import httpx
 import pytest
 
 import mesh
+from mesh.errors import ModelError
 from simulations.processes import Fleet, SiteSpec, wait_converged
 from tests.support.e2e import small
 from tests.support.e2e.friends import WAIT_S, until
@@ -45,6 +46,7 @@ def fleet(tmp_path_factory):
     create(store, "bos", (root / "model.gguf").read_bytes(), template="<|endoftext|>{{ .Prompt }}!")
     abler = weights(root, 512, **{"tokenizer.chat_template": CHATML + "{# <think></think> #}"})
     create(store, "abler", abler, template=table.TEMPLATES["instruction"])
+    create(store, "damaged", weights(root, 256), params="[")
     sites = [SiteSpec("home", (DEVICE,), settings={"model_stores": [str(store)]}), SiteSpec("laptop", ("none",))]
     with Fleet(sites, http=True, identities=True, settings={"download_drafts": False, "probes": False}) as fleet:
         for site in fleet.sites:
@@ -156,6 +158,24 @@ def test_a_jobs_name_has_the_modelfile_that_it_was_given_for(fleet):
         assert [counts(fleet, name, messages=HI)[0] for name in ("loud", "bos", "alike")] == [4, 4, 21]
         for job in (plain, named):
             job.cancel(unless_shared=False)
+
+
+@pytest.mark.parametrize("how", [{}, {"share": False}, {"name": "broken"}])
+def test_a_damaged_modelfile_refuses_a_submission_before_it_has_a_job(fleet, how):
+    with mesh.connect(fleet.address("home")) as client:
+        before = {job.id for job in client.jobs()}
+        with pytest.raises(ModelError, match="Modelfile"):
+            client.submit("damaged", **how)
+        assert {job.id for job in client.jobs()} <= before
+
+
+def test_a_damaged_modelfile_leaves_a_service_at_its_revision(fleet):
+    with mesh.connect(fleet.address("home")) as client:
+        served = client.submit("short", name="kept").wait(WAIT_S)
+        with pytest.raises(ModelError, match="Modelfile"):
+            client.submit("damaged", name="kept")
+        assert client.preview("short", name="kept")["action"] == "unchanged"
+        served.cancel(unless_shared=False)
 
 
 def test_a_site_without_the_folder_uses_the_template_for_tools(tmp_path):

@@ -270,6 +270,7 @@ class MeshServicer:
 
     async def start(self, request: mesh_pb2.JobSpec, user: User) -> tuple[OwnedJob, bool]:
         """Start a job for a resolved submission, or join an equal one. Returns it, and whether it existed."""
+        await self._modelfile(request.model, user)  # a damaged one must refuse the submission before it has a job
         asked = user, request.model, request.strategy, _constraints(request)
         named: dict[str, Any] = {"others": request.users, "name": request.name, "index": request.index}
         if request.alone:

@@ -281,10 +281,10 @@ class ServiceUpdates:
         return update.info
 
     async def _has_weights(self, update: _Update, base: Base, model: str) -> bool:
-        """Whether a submission's resolved model is what a job serves."""
-        if base.is_outdated or update.missing is not None:
+        """Whether a submission's resolved model is what a job serves. Raises ModelError for a damaged Modelfile."""
+        if update.missing is not None:
             return False
-        if not await update.submissions.has_modelfile(update.request, update.user, base.job):
+        if not await update.submissions.has_modelfile(update.request, update.user, base.job) or base.is_outdated:
             return False
         adapters = _normalised(update.request.constraints_json).get("adapters", ())
         if base.job in self._registry and await self._registry.serves_same_files(
