@@ -18,11 +18,11 @@ import trio
 import trio.testing
 from h2.config import H2Configuration
 from h2.connection import H2Connection
+from hypercorn.app_wrappers import ASGIWrapper
 from hypercorn.config import Config
 from hypercorn.trio.tcp_server import TCPServer
 from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import ConnectionState
-from hypercorn.utils import wrap_app
 from prometheus_client.parser import text_string_to_metric_families
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
@@ -392,7 +392,7 @@ async def test_spoilt_requests_end_by_themselves_and_break_nothing(
     ]
     chance, config, context = random.Random(5), Config(), WorkerContext(None)
     config.errorlog, config.accesslog = logging.getLogger("mesh.http"), None
-    app = wrap_app(server._reading_all(build_app(Daemon())), config.wsgi_max_body_size, None)
+    app = ASGIWrapper(server._reading_all(build_app(Daemon())))
 
     async def connection(data: bytes, outbox: WriteBatcher) -> None:
         stream = HttpConnection(Spoken(data), outbox)

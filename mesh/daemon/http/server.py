@@ -15,11 +15,11 @@ from dataclasses import dataclass, field
 
 import trio
 from h11 import LocalProtocolError
+from hypercorn.app_wrappers import ASGIWrapper
 from hypercorn.config import Config
 from hypercorn.trio.tcp_server import TCPServer
 from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import ConnectionState
-from hypercorn.utils import wrap_app
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from mesh.common.address import join_address, split_address
@@ -119,7 +119,7 @@ async def _serve_connections(
     bound: socket.socket, app: ASGIApp, config: Config, certificate: Certificate | None, shutdown: trio.Event
 ) -> None:
     context = WorkerContext(None)
-    wrapped = wrap_app(_reading_all(app), config.wsgi_max_body_size, None)  # type: ignore[arg-type]
+    wrapped = ASGIWrapper(_reading_all(app))  # type: ignore[arg-type]
     crowd: Counter[str] = Counter()
     next_at = trio.current_time()
 
