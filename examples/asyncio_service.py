@@ -19,7 +19,7 @@ from mesh.client import aio
 
 
 async def answer(job: aio.Job, question: str) -> AsyncIterator[str]:
-    # If the caller hangs up, Starlette cancels this task, and that ends the request in the mesh.
+    # If the caller hangs up, the next write fails, and closing this generator ends the request in the mesh.
     async with job.stream([{"role": "user", "content": question}], max_tokens=64) as stream:
         async for chunk in stream:
             yield chunk.text

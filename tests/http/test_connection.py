@@ -58,3 +58,11 @@ async def test_a_connection_ends_when_its_client_takes_nothing_more():
         with connection.life:
             connection.send(b"lost")
             await trio.sleep_forever()
+
+
+async def test_a_write_after_closing_ends_that_connection_alone():
+    async with connected() as (connection, _):
+        await connection.aclose()
+        with connection.life:
+            connection.send(b"late")
+            await trio.sleep_forever()

@@ -19,14 +19,14 @@ import trio.testing
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from hypercorn.app_wrappers import ASGIWrapper
-from hypercorn.config import Config
 from hypercorn.trio.tcp_server import TCPServer
 from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import ConnectionState
 from prometheus_client.parser import text_string_to_metric_families
 from starlette.requests import Request
-from starlette.responses import PlainTextResponse, Response
+from starlette.responses import PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
+from starlette.types import Receive, Scope, Send
 
 from mesh.cli import main
 from mesh.daemon.accounting.record import RequestRecord
@@ -390,9 +390,8 @@ async def test_spoilt_requests_end_by_themselves_and_break_nothing(
         get + b"Connection: Upgrade\r\nUpgrade: websocket\r\n" + socket_key,
         _http2(),
     ]
-    chance, config, context = random.Random(5), Config(), WorkerContext(None)
-    config.errorlog, config.accesslog = logging.getLogger("mesh.http"), None
-    app = ASGIWrapper(server._reading_all(build_app(Daemon())))
+    chance, config, context = random.Random(5), server._config(0), WorkerContext(None)
+    app = ASGIWrapper(server._completed(build_app(Daemon())))
 
     async def connection(data: bytes, outbox: WriteBatcher) -> None:
         stream = HttpConnection(Spoken(data), outbox)
@@ -490,6 +489,72 @@ async def test_only_a_response_that_comes_before_the_body_announces_the_end_of_t
             async with await trio.open_tcp_stream(host, int(port)) as stream:
                 await stream.send_all(f"POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{body}".encode())
                 assert (b"connection: close" in (await stream.receive_some()).lower()) == (not body)
+
+
+async def _asking(address: str, request: str) -> trio.SocketStream:
+    host, _, port = address.rpartition(":")
+    stream = await trio.open_tcp_stream(host, int(port))
+    await stream.send_all(request.encode())
+    return stream
+
+
+@pytest.mark.parametrize("version", ["1.0", "1.1"])
+async def test_a_body_that_never_comes_holds_no_connection(version: str) -> None:
+    request = f"POST /nothing HTTP/{version}\r\nHost: x\r\nContent-Length: 2\r\n\r\n"
+    async with _served() as (address, _), await _asking(address, request) as stream:
+        assert b" 404 " in b"".join([data async for data in stream])
+
+
+async def test_a_client_that_has_closed_its_sending_half_gets_a_whole_page() -> None:
+    async def much(request: Request) -> Response:
+        await trio.testing.wait_all_tasks_blocked()
+        return Response(bytes(16 << 20))
+
+    request = "GET /much HTTP/1.1\r\nHost: x\r\n\r\n"
+    async with _served([Route("/much", much)]) as (address, _), await _asking(address, request) as stream:
+        await stream.send_eof()
+        assert b"".join([data async for data in stream]).endswith(bytes(16 << 20))
+
+
+async def test_a_page_that_fails_midway_ends_its_connection_and_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    async def pieces() -> AsyncIterator[bytes]:
+        yield b"first"
+        raise RuntimeError("a bug")
+
+    async def failing(request: Request) -> Response:
+        return StreamingResponse(pieces())
+
+    request = "GET /failing HTTP/1.1\r\nHost: x\r\n\r\n"
+    async with _served([Route("/failing", failing)]) as (address, _), await _asking(address, request * 2) as stream:
+        assert b"".join([data async for data in stream]).endswith(b"first\r\n")
+    assert "a bug" in caplog.text
+
+
+@pytest.mark.parametrize("speaks", ["HTTP/1.1", "HTTP/2", "TLS"])
+async def test_a_request_hears_at_once_that_its_client_has_left(speaks: str, tmp_path: Path) -> None:
+    started, heard = trio.Event(), trio.Event()
+
+    async def app(scope: Scope, receive: Receive, send: Send) -> None:
+        await receive()
+        started.set()
+        if (await receive())["type"] == "http.disconnect":
+            heard.set()
+
+    folder = Authority.create_cluster(tmp_path, "demo", "ams", time.time()).folder
+    certificate = Certificate(folder / "certificate.pem", folder / "key.pem") if speaks == "TLS" else None
+    with trio.fail_after(10):
+        async with trio.open_nursery() as nursery:
+            address = await nursery.start(partial(serve, app, "127.0.0.1:0", certificate=certificate))
+            stream = await _asking(address, "")
+            if certificate is not None:
+                trusting = ssl.create_default_context(cafile=folder / "authority.pem")
+                stream = trio.SSLStream(stream, trusting, server_hostname=tls_name("ams"))
+            await stream.send_all(_http2() if speaks == "HTTP/2" else b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+            await started.wait()
+            await (stream.aclose() if certificate else stream.send_eof())
+            await heard.wait()
+            await stream.aclose()
+            nursery.cancel_scope.cancel()
 
 
 async def test_a_client_that_takes_nothing_is_hung_up_on(monkeypatch: pytest.MonkeyPatch) -> None:

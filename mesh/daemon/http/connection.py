@@ -8,8 +8,10 @@ only the first one pays for waking a core.
 from __future__ import annotations
 
 import os
+import ssl
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
+from typing import Any
 
 import trio
 from starlette.types import Message, Scope
@@ -20,6 +22,8 @@ _UNSENT_BYTES = 64 << 10
 _STALLED_S = 20.0
 #: How long requests may go on after their client has closed its end.
 _GONE_S = 5.0
+#: What a stream raises once either end has closed it.
+_CLOSED = trio.BrokenResourceError, trio.ClosedResourceError
 
 
 class HttpConnection(trio.abc.HalfCloseableStream):
@@ -38,7 +42,8 @@ class HttpConnection(trio.abc.HalfCloseableStream):
         self._unsent = bytearray()
         self._waits = trio.Lock()
         self._requests = 0
-        self._gone = False
+        self.is_gone = False
+        self._while_here: set[trio.CancelScope] = set()
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         """Queue data for sending. Waits only if the client has not read earlier data."""
@@ -77,7 +82,7 @@ class HttpConnection(trio.abc.HalfCloseableStream):
                 data, self._unsent = self._unsent, bytearray()
                 taken = False
                 # Shielded, because a partial message would corrupt the following ones.
-                with trio.move_on_after(_STALLED_S, shield=True), suppress(trio.BrokenResourceError):
+                with trio.move_on_after(_STALLED_S, shield=True), suppress(*_CLOSED):
                     await self._stream.send_all(data)
                     taken = True
                 if not taken:
@@ -95,9 +100,27 @@ class HttpConnection(trio.abc.HalfCloseableStream):
             data = await self._stream.receive_some(max_bytes)
         finally:
             if not data:
-                self._gone = True
-                self._end()
+                self.note_gone()
         return data
+
+    def note_gone(self) -> None:
+        """Record that the client has closed its end."""
+        self.is_gone = True
+        for scope in self._while_here:
+            scope.cancel()
+        self._end()
+
+    @contextmanager
+    def until_gone(self) -> Iterator[None]:
+        """Cancel the block when the client has closed its end."""
+        with trio.CancelScope() as scope:
+            if self.is_gone:
+                scope.cancel()
+            self._while_here.add(scope)
+            try:
+                yield
+            finally:
+                self._while_here.remove(scope)
 
     @contextmanager
     def request(self) -> Iterator[None]:
@@ -110,23 +133,48 @@ class HttpConnection(trio.abc.HalfCloseableStream):
             self._end()
 
     def _end(self) -> None:
-        if self._gone:
+        if self.is_gone:
             left_s = _GONE_S if self._requests else 0.0
             self.life.deadline = min(self.life.deadline, trio.current_time() + left_s)
 
     async def send_eof(self) -> None:
         """Flush the send buffer, then close the sending half of the TCP connection."""
-        if not self.write():
-            await self.finish()
+        await self._flush()
         await self._stream.send_eof()
+
+    async def hang_up(self) -> None:
+        """Send what is buffered, and end the connection whatever the client still sends."""
+        with suppress(*_CLOSED):
+            await self.send_eof()
+        self.life.cancel()
 
     async def aclose(self) -> None:
         """Flush the send buffer, then close the TCP connection."""
         try:
-            if not self.write():
-                await self.finish()
+            await self._flush()
         finally:
             await self._stream.aclose()
+
+    async def _flush(self) -> None:
+        if not self.write() or self.behind:
+            await self.finish()
+
+
+class TlsConnection:
+    """The `trio.SSLStream` around a connection. A client may end its TLS first, and then nobody reads TCP's end."""
+
+    def __init__(self, connection: HttpConnection, context: ssl.SSLContext) -> None:
+        self.stream = trio.SSLStream(connection, context, server_side=True, https_compatible=True)
+        self._connection = connection
+
+    async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
+        """Read decrypted bytes. At the end of the stream the client is marked as gone."""
+        if not (data := await self.stream.receive_some(max_bytes)):
+            self._connection.note_gone()
+        return data
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.stream, name)  # trio allows no subclass
 
 
 class WriteBatcher(trio.abc.Instrument):
@@ -189,7 +237,7 @@ class ChunkedWriter:
         try:
             async with self._lock:
                 await self._stream.send_all(chunk)
-        except trio.BrokenResourceError, trio.ClosedResourceError:
+        except _CLOSED:
             pass
 
 

@@ -9,21 +9,25 @@ from __future__ import annotations
 import errno
 import logging
 import socket
+import sys
 from collections import Counter
 from copy import copy
 from dataclasses import dataclass, field
+from typing import Any
 
 import trio
 from h11 import LocalProtocolError
 from hypercorn.app_wrappers import ASGIWrapper
 from hypercorn.config import Config
+from hypercorn.logging import Logger
 from hypercorn.trio.tcp_server import TCPServer
 from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import ConnectionState
+from hypercorn.utils import ClientDisconnectedError
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from mesh.common.address import join_address, split_address
-from mesh.daemon.http.connection import ChunkedWriter, HttpConnection, WriteBatcher, are_chunked
+from mesh.daemon.http.connection import ChunkedWriter, HttpConnection, TlsConnection, WriteBatcher, are_chunked
 from mesh.daemon.http.tls import Certificate
 from mesh.daemon.trust.same_account import same_account
 from mesh.errors import AddressInUse, ConfigError
@@ -105,21 +109,34 @@ async def serve(
             raise
         listener = await _bound(otherwise)
     address = join_address(*listener.getsockname()[:2])
+    task_status.started(address)
+    shutdown = trio.Event() if shutdown is None else shutdown
+    await _serve_connections(listener, app, _config(grace_s), certificate, shutdown)
+
+
+class _ConnectionLog(Logger):
+    """hypercorn's log, without a traceback for each connection that breaks: anybody can cause that."""
+
+    async def exception(self, message: str, *args: Any, **kwargs: Any) -> None:
+        _log.info("a connection broke: %r", sys.exception())
+
+
+def _config(grace_s: float) -> Config:
     config = Config()
+    config.logger_class = _ConnectionLog
     config.errorlog = _log
     config.accesslog = None
     config.graceful_timeout = grace_s
     config.include_server_header = False
     config.keep_alive_timeout = config.ssl_handshake_timeout = _IDLE_S
-    task_status.started(address)
-    await _serve_connections(listener, app, config, certificate, trio.Event() if shutdown is None else shutdown)
+    return config
 
 
 async def _serve_connections(
     bound: socket.socket, app: ASGIApp, config: Config, certificate: Certificate | None, shutdown: trio.Event
 ) -> None:
     context = WorkerContext(None)
-    wrapped = ASGIWrapper(_reading_all(app))  # type: ignore[arg-type]
+    wrapped = ASGIWrapper(_completed(app))  # type: ignore[arg-type]
     crowd: Counter[str] = Counter()
     next_at = trio.current_time()
 
@@ -128,21 +145,18 @@ async def _serve_connections(
             client, own = stream.socket.getpeername()[:2], stream.socket.getsockname()[:2]
             client = HttpClient(crowd, client[0], same_account=await same_account(client, own), config=copy(config))
             if client.enter():
-                spoken: trio.abc.Stream = stream
-                if certificate is not None:
-                    spoken = trio.SSLStream(stream, certificate.context(), server_side=True, https_compatible=True)
-                client.chunks, client.connection = ChunkedWriter(spoken), stream
+                tls = None if certificate is None else TlsConnection(stream, certificate.context())
+                client.chunks, client.connection = ChunkedWriter(tls.stream if tls else stream), stream
                 try:
                     state = ConnectionState({HTTP_CLIENT: client})
                     with stream.life:
-                        await TCPServer(wrapped, client.config, context, state, spoken)  # type: ignore[arg-type]
+                        await TCPServer(wrapped, client.config, context, state, tls or stream)  # type: ignore[arg-type]
                 finally:
                     client.authenticated()
             else:
                 nonlocal next_at
                 next_at = max(next_at, trio.current_time()) + _REFUSED_S
         except* Exception as broken:
-            # hypercorn answers a malformed chunk while it still sends the response before, which trio refuses.
             _log.info("a connection broke: %r", broken.exceptions[0])
         finally:
             await trio.aclose_forcefully(stream)
@@ -172,12 +186,13 @@ async def _serve_connections(
         connections.cancel_scope.deadline = trio.current_time() + config.graceful_timeout
 
 
-def _reading_all(app: ASGIApp) -> ASGIApp:
-    """Wrap `app`, so that the unread rest of each request body is discarded after the response.
+def _completed(app: ASGIApp) -> ASGIApp:
+    """Wrap `app` in what hypercorn leaves undone when a request does not run its whole course.
 
-    hypercorn passes bodies through a short queue, and would wait for ever for a reader. It also closes the connection
-    if the response ends before the body has arrived. Such a response says so, or the client would send its next request
-    on that connection.
+    - It does not tell the application that the client has closed its end, so an answer would be computed for nobody.
+    - It passes bodies through a short queue, and would wait for ever for a reader of the rest.
+    - Over HTTP/1 it keeps the connection, without a deadline, after an unfinished response or one that came before the
+      body. The latter announces the end, or the client would send its next request on that connection.
     """
 
     async def throw_away(receive: Receive) -> None:
@@ -186,57 +201,72 @@ def _reading_all(app: ASGIApp) -> ASGIApp:
 
     async def serve(scope: Scope, receive: Receive, send: Send) -> None:
         client: HttpClient | None = scope.get("state", {}).get(HTTP_CLIENT)
-        if client is None or client.connection is None:
+        if client is None or (connection := client.connection) is None:
             await answer(scope, receive, send, None)
-        else:
-            with client.connection.request():
-                await answer(scope, receive, send, client.chunks)
+            return
 
-    async def answer(scope: Scope, receive: Receive, send: Send, chunks: ChunkedWriter | None) -> None:
-        answered, unread = False, _has_body(scope)
+        async def receive_until_gone() -> Message:
+            with connection.until_gone():
+                return await receive()
+            return {"type": f"{scope['type']}.disconnect"}
+
+        with connection.request():
+            is_reusable = await answer(scope, receive_until_gone, send, client.chunks)
+            if _is_http1(scope) and (connection.is_gone or not is_reusable):
+                await connection.hang_up()
+
+    async def answer(scope: Scope, receive: Receive, send: Send, chunks: ChunkedWriter | None) -> bool:
+        """Run the application, and return whether the connection can take another request."""
+        is_answered, is_last, unread = False, False, _has_body(scope)
 
         async def receiving() -> Message:
             nonlocal unread
             message = await receive()
             unread = unread and message.get("more_body", False)
-            if answered and message["type"] == "http.disconnect":
-                # hypercorn reports the disconnect before it has finished the request. An application that returned now
-                # would cancel that clean-up, and the connection would never be closed.
-                await trio.sleep_forever()
             return message
 
         async with trio.open_nursery() as nursery:
 
             async def sending(message: Message) -> None:
-                nonlocal answered, chunks
+                nonlocal is_answered, is_last, chunks
                 body, more = message["type"] == "http.response.body", message.get("more_body")
                 if message["type"] == "http.response.start" and unread:
                     message = {**message, "headers": [*message.get("headers", ()), (b"connection", b"close")]}
+                    is_last = True
                 if message["type"] == "http.response.start" and not are_chunked(scope, message):
                     chunks = None
                 elif body and more and chunks is not None and message["body"]:
                     await chunks.write(message["body"])
                     return
                 elif body and not more:
-                    answered = True
+                    is_answered = True
                     nursery.start_soon(throw_away, receive)
                 try:
                     await send(message)
-                except LocalProtocolError:  # the client disconnected or broke the protocol: there is nobody to answer
+                except ClientDisconnectedError, LocalProtocolError:  # there is nobody to answer
+                    is_last = True
                     nursery.cancel_scope.cancel()
                     await trio.lowlevel.checkpoint()
 
-            await app(scope, receiving, sending)
+            try:
+                await app(scope, receiving, sending)
+            except* Exception:
+                _log.exception("a request over HTTP failed")
             nursery.cancel_scope.cancel()
+        return is_answered and not is_last
 
     return serve
 
 
+def _is_http1(scope: Scope) -> bool:
+    return scope.get("http_version") != "2"
+
+
 def _has_body(scope: Scope) -> bool:
-    """Whether a request is one of HTTP/1.1 that announces a body."""
+    """Whether a request is one of HTTP/1 that announces a body."""
     headers = dict(scope.get("headers", ()))
     announced = b"transfer-encoding" in headers or headers.get(b"content-length", b"0") != b"0"
-    return announced and scope.get("http_version") == "1.1"
+    return announced and _is_http1(scope)
 
 
 async def _bound(bind: str) -> socket.socket:
