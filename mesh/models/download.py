@@ -22,6 +22,7 @@ from mesh.models.edits import is_part_of, is_readable_settings, set_aside
 from mesh.models.files import POOLING_DEFAULTS
 from mesh.models.gguf_names import is_projector
 from mesh.models.hub import repository_folders
+from mesh.models.hub_blobs import etag_of, release_shared
 from mesh.models.remote.client import HubClient
 from mesh.models.remote.gating import record_gating
 from mesh.models.remote.listing import PARALLEL, Checksum, HubFile, Listing
@@ -63,7 +64,7 @@ def is_intact(path: Path, file: HubFile) -> bool:
 
 def is_edited(path: Path) -> bool:
     """Whether a file of a snapshot may be the user's: it links to no blob, or lacks its blob's hash. Raises OSError."""
-    return not path.is_symlink() or not is_intact(path, HubFile(path.name, path.stat().st_size, path.resolve().name))
+    return not path.is_symlink() or not is_intact(path, HubFile(path.name, path.stat().st_size, etag_of(path)))
 
 
 class _Download:
@@ -161,9 +162,11 @@ class _Download:
             fcntl.flock(held, fcntl.LOCK_EX)
             if is_damaged or not blob.is_file():
                 fresh = self._fill(file)
-                for former in (link, blob) if is_damaged else ():
-                    if former.is_file() and not former.is_symlink() and not is_part_of(former, fresh):
+                formers = (blob,) if link.is_symlink() else (link, blob)
+                for former in formers if is_damaged else ():
+                    if former.is_file() and not is_part_of(former, fresh):
                         set_aside(former, self._home, f"{self._listing.commit}/{file.path}")
+                release_shared(self._home, [blob])  # or the hub's library would link the damaged content again
                 fresh.replace(blob)
             if is_damaged or not link.is_file():
                 link.parent.mkdir(parents=True, exist_ok=True)

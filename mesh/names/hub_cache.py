@@ -20,6 +20,7 @@ from mesh.models.gguf_names import GGUF_GLOB, HEAD_MARK, first_part, is_accessor
 from mesh.models.gguf_parts import parts_and_head
 from mesh.models.head_files import is_head_checkpoint, is_head_file
 from mesh.models.hub import gguf_paths, repository_folders, repository_in
+from mesh.models.hub_blobs import blobs_of, release_shared
 from mesh.models.remote.gating import is_downloaded
 from mesh.names.forms import repository_of
 
@@ -87,20 +88,21 @@ def remove(cache: Path, name: str) -> int | None:
         for file in list((home / "snapshots").rglob("*")):
             if file.is_file() and is_settings(file) and is_edited(file):
                 set_aside(file, home, str(file.relative_to(home / "snapshots")))
+        shared_bytes = release_shared(home, home.glob("blobs/*"))
         shutil.rmtree(home)
-        return before
+        return before + shared_bytes
     meant = [model for model in _models(repository, home) if name.casefold() in _spellings(repository, home, model)]
     if not meant:
         return None
     files = [file for model in meant for file in model.files]
-    blobs = {file.resolve() for file in files}
+    blobs = blobs_of(home, files)
     for file in files:
         file.unlink()
-    # Another revision may link to the same blob, and a link that leads out of the repository is not ours to follow.
-    for blob in blobs - {file.resolve() for file in (home / "snapshots").rglob("*")}:
-        if blob.is_relative_to(home.resolve()):
-            blob.unlink(missing_ok=True)
-    return before - _size(home)
+    blobs -= blobs_of(home, (home / "snapshots").rglob("*"))  # another revision may link to the same blob
+    shared_bytes = release_shared(home, blobs)
+    for blob in blobs:
+        blob.unlink(missing_ok=True)
+    return before - _size(home) + shared_bytes
 
 
 def _models(repository: str, home: Path) -> Iterator[HubCacheModel]:

@@ -1,9 +1,11 @@
 """Whole models come from a hub into its cache: only the needed files, verified, and resumed after any break."""
 
+import hashlib
 import json
 from pathlib import Path
 
 import pytest
+from huggingface_hub.utils._shared_blobs import publish_blob_to_shared_store, shared_store_blob_paths
 
 from mesh.cli.models import pull
 from mesh.daemon.jobs.fetch import HubFetch
@@ -400,6 +402,73 @@ def test_pull_names_a_damaged_gguf_file_offline_and_mends_it_online(hub, monkeyp
     monkeypatch.setenv("HF_HUB_OFFLINE", "0")
     pull.pull(f"{ID}-GGUF")
     assert last.read_text() == SPLIT[1] and {path for path, _, _ in hub.sent} == {*SPLIT, "mmproj-f16.gguf"}
+
+
+def share(folder):
+    """Move a snapshot's content to the store of all repositories, as the hub's library does after a Xet download."""
+    for name, data in files_of(folder).items():
+        blob, xet_hash = folder.parents[1] / "blobs" / (folder / name).readlink().name, hashlib.sha3_256(data)
+        assert publish_blob_to_shared_store(
+            blob_path=str(blob), xet_hash=xet_hash.hexdigest(), cache_dir=folder.parents[2], expected_size=len(data)
+        )
+    return folder
+
+
+def shared(folder):
+    return {path.read_bytes() for path in shared_store_blob_paths(folder.parents[2])}
+
+
+def test_shared_content_is_freed_with_the_last_repository_that_uses_it(hub):
+    hub.repositories["Org/Twin"] = NEEDED | {SECOND: b"its own"}
+    folder, twin = share(resolve(ID)), share(resolve("Org/Twin"))
+    assert remove(folder.parents[2], ID) < len(NEEDED[FIRST]) and NEEDED[SECOND] not in shared(folder)
+    assert files_of(twin) == hub.repositories["Org/Twin"]
+    assert remove(folder.parents[2], "Org/Twin") > len(NEEDED[FIRST])
+    assert not shared(folder) and not set_aside(folder)
+
+
+def test_removing_a_quantisation_frees_its_shared_content_alone(hub):
+    resolve(f"{ID}-GGUF:Q8_0")
+    folder = share(resolve(f"{ID}-GGUF:Q4_K_M").parent)
+    assert remove(folder.parents[2], f"{ID}-GGUF:Q8_0") == sum(map(len, SPLIT))
+    assert shared(folder) == set(files_of(folder).values()) == {b"m-Q4_K_M.gguf", b"mmproj-f16.gguf"}
+
+
+def test_pull_verifies_shared_content_offline_and_leaves_no_damage_in_the_store(hub, monkeypatch):
+    monkeypatch.setattr(pull, "inspected", str)
+    folder = share(resolve(ID))
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    pull.pull(ID)
+    (folder / SECOND).chmod(0o600)
+    (folder / SECOND).write_bytes(b"SECOND")
+    with pytest.raises(ModelError, match=f"{SECOND} is damaged"):
+        pull.pull(ID)
+    monkeypatch.setenv("HF_HUB_OFFLINE", "0")
+    pull.pull(ID)
+    assert files_of(folder) == NEEDED and set_aside(folder) == {SECOND: b"SECOND"} and b"SECOND" not in shared(folder)
+
+
+@pytest.mark.parametrize("has_ranges", [True, False])
+def test_a_large_file_comes_in_a_series_of_ranges(hub, monkeypatch, has_ranges):
+    monkeypatch.setattr(client, "MAX_RANGE_BYTES", 1_500_000)
+    hub.has_ranges = has_ranges
+    assert files_of(resolve(ID)) == NEEDED and hub.weights_sent() == len(NEEDED[FIRST] + NEEDED[SECOND])
+    asked = [headers["Range"] for _, path, headers in hub.requests if path.startswith("/storage") and FIRST in path]
+    series = ["bytes=0-1499999", "bytes=1500000-2999999", "bytes=3000000-3071999"]
+    assert asked == (series if has_ranges else series[:1])
+
+
+def test_a_repository_of_sha_256_is_downloaded_recognised_and_mended(hub, monkeypatch):
+    monkeypatch.setattr(pull, "inspected", str)
+    hub.commit, hub.git_hash = "ab" * 32, hashlib.sha256
+    folder = resolve(ID)
+    assert files_of(folder) == NEEDED and listing_of(folder).commit == hub.commit
+    (folder / SECOND).write_bytes(b"sec")
+    pull.pull(ID)
+    assert files_of(folder) == NEEDED and remove(folder.parents[2], ID) and not set_aside(folder)
+    hub.damaged = {"tokenizer.json"}
+    with pytest.raises(ModelError, match="does not have the hash"):
+        resolve(ID)
 
 
 def test_an_embedding_model_that_was_cached_without_its_defaults_gets_them(hub):

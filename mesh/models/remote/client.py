@@ -30,6 +30,8 @@ RETRY_S, MAX_RETRY_S = 0.25, 8.0
 MAX_RATE_WAIT_S: Final = 930.0
 #: The most that a document of the hub's API may have: a listing of 100,000 files.
 MAX_DOCUMENT_BYTES: Final = 64 << 20
+#: The most bytes that one request asks for. The hub's storage refuses to send more than 50 GB in one response.
+MAX_RANGE_BYTES: Final = 1 << 30
 #: The number of attempts if the hub has so far returned only server errors, or if its storage refuses.
 _FIRST_ATTEMPTS: Final = 4
 _REDIRECTS: Final = 10
@@ -289,7 +291,7 @@ class RangeReader:
         self._closed = False
 
     def read(self, offset: int, length: int, until: int = 0) -> bytes:
-        """Read `length` bytes from `offset`. If a new request is needed, it extends to `until`. Raises ModelError."""
+        """Read `length` bytes from `offset`. If a new request is needed, it may reach `until`. Raises ModelError."""
         data = bytearray()
 
         def attempt() -> None:
@@ -325,7 +327,7 @@ class RangeReader:
         """Position the HTTP response stream at byte `offset` of the file, opening a new range request if needed."""
         skips = not self._client.has_ranges and self._at < offset
         if not ((self._at == offset or skips) and offset < self._end):
-            self._open(offset, min(until, self._size))
+            self._open(offset, min(until, self._size, offset + MAX_RANGE_BYTES))
         while self._at < offset:
             self._take(offset - self._at)
 

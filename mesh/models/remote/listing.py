@@ -36,7 +36,10 @@ _USUAL: Final = (
     *sorted({*SMALL_NAMES, *POOLING_FILES} - {FLAT_POOLING}), "tokenizer.model", "spiece.model", "tiktoken.model",
     "chat_template.jinja",
 )  # fmt: skip
-_IN_CACHE: Final = re.compile(r"/models--(?P<repository>[^/]+)/snapshots/(?P<commit>[0-9a-f]{40})/(?P<path>.+)")
+#: Git names a repository's commits and files by SHA-1 or by SHA-256.
+_IN_CACHE: Final = re.compile(
+    r"/models--(?P<repository>[^/]+)/snapshots/(?P<commit>[0-9a-f]{40}|[0-9a-f]{64})/(?P<path>.+)"
+)
 _WORD: Final = re.compile(r"[A-Za-z0-9][\w.-]{0,127}", re.ASCII)
 
 
@@ -63,10 +66,13 @@ class Checksum:
     def __init__(self, file: HubFile) -> None:
         self._file = file
         self._hashes = []
+        git_header = b"blob %d\0" % file.size
         if re.fullmatch(r"[0-9a-f]{64}", file.etag):
             self._hashes = [hashlib.sha256()]
+            if file.size <= MAX_SMALL_BYTES:  # the hub keeps no large file in Git itself
+                self._hashes.append(hashlib.sha256(git_header))
         elif re.fullmatch(r"[0-9a-f]{40}", file.etag):  # Git's, or at some mirrors that of the bare content
-            self._hashes = [hashlib.sha1(b"blob %d\0" % file.size), hashlib.sha1()]
+            self._hashes = [hashlib.sha1(git_header), hashlib.sha1()]
 
     @property
     def is_binding(self) -> bool:

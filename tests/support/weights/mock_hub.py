@@ -24,6 +24,8 @@ class MockHub:
         self.repositories = {}
         self.gated, self.token = set(), "hf_right"
         self.lists = self.has_ranges = True
+        #: The commit of all repositories, and the hash by which Git names their small files.
+        self.commit, self.git_hash = COMMIT, hashlib.sha1
         #: Large files: after how many bytes a response breaks off, and at what rate it is sent.
         self.cut_after = self.bytes_per_s = None
         #: Paths that are sent with a wrong byte in the middle.
@@ -68,7 +70,7 @@ class MockHub:
     def etag(self, path, data):
         if (path, data) not in self._etags:
             large = path.endswith(LARGE)
-            found = hashlib.sha256(data) if large else hashlib.sha1(b"blob %d\0" % len(data) + data)
+            found = hashlib.sha256(data) if large else self.git_hash(b"blob %d\0" % len(data) + data)
             self._etags[path, data] = found.hexdigest()
         return self._etags[path, data]
 
@@ -103,7 +105,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             return self._answer(404, {"X-Error-Code": "RepoNotFound"}) if token else self._answer(401)
         if repository != typed:
             return self._answer(307, {"Location": self.path.replace(typed, repository)})
-        if revision not in ("main", COMMIT):
+        if revision not in ("main", hub.commit):
             return self._answer(404, {"X-Error-Code": "RevisionNotFound"})
         if kind == "/api/models":
             return self._list(repository)
@@ -120,7 +122,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             hashed = {"lfs": {"sha256": etag}, "blobId": "0" * 40} if name.endswith(LARGE) else {"blobId": etag}
             siblings.append({"rfilename": name, "size": len(data), **hashed})
         gated = "manual" if repository in hub.gated else False
-        body = json.dumps({"id": repository, "gated": gated, "sha": COMMIT, "siblings": siblings}).encode()
+        body = json.dumps({"id": repository, "gated": gated, "sha": hub.commit, "siblings": siblings}).encode()
         self._answer(200, length=len(body))
         self.wfile.write(body)
 
@@ -130,12 +132,12 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             return self._answer(404, {"X-Error-Code": "EntryNotFound"})
         large, etag = name.endswith(LARGE), f'"{hub.etag(name, data)}"'
         if large and redirects:
-            linked = {"X-Linked-Etag": etag, "X-Linked-Size": len(data), "X-Repo-Commit": COMMIT}
+            linked = {"X-Linked-Etag": etag, "X-Linked-Size": len(data), "X-Repo-Commit": hub.commit}
             return self._answer(302, {"Location": f"{hub.storage}/storage{self.path}", **linked})
         if name in hub.damaged:
             middle = len(data) // 2
             data = data[:middle] + bytes([data[middle] ^ 1]) + data[middle + 1 :]
-        start, end, headers = 0, len(data), {"ETag": etag, "X-Repo-Commit": COMMIT}
+        start, end, headers = 0, len(data), {"ETag": etag, "X-Repo-Commit": hub.commit}
         if span := hub.has_ranges and re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", "")):
             start, end = int(span[1]), min(end, int(span[2]) + 1)
             headers["Content-Range"] = f"bytes {start}-{end - 1}/{len(data)}"
