@@ -162,6 +162,30 @@ def test_a_tensor_that_is_not_contiguous_is_reduced_in_place():
         assert torch.equal(result[:, 0], torch.ones(6))
 
 
+@pytest.mark.parametrize(
+    "view",
+    [
+        lambda whole: whole[:1, 1],
+        lambda whole: whole[:1, 1:2],
+        lambda whole: whole[:0, 1],
+        lambda whole: whole.diagonal(3),
+        lambda whole: torch.view_as_complex(whole[0, :2]).conj().imag,
+    ],
+    ids=["column of one row", "cell", "empty column", "corner", "negated"],
+)
+def test_a_view_that_torch_calls_contiguous_is_taken_whatever_its_strides(view):
+    def work(group):
+        whole = torch.ones(6, 4)
+        group.all_reduce_(view(whole), 10)
+        return whole, group.all_gather(view(whole), 10)
+
+    expected = torch.ones(6, 4)
+    view(expected).mul_(2)
+    for whole, gathered in run(2, work):
+        assert torch.equal(whole, expected)
+        assert [each.tolist() for each in gathered] == [view(expected).flatten().tolist()] * 2
+
+
 def test_many_collectives_in_a_row_stay_in_step():
     def work(group):
         total = torch.zeros(576)

@@ -67,7 +67,15 @@ def host(tensor: Tensor) -> Tensor:
     tensor = tensor.detach()
     if tensor.device.type != "cpu":
         tensor = tensor.cpu()  # waits for the device's stream: UCX is not ordered with it
-    return tensor.reshape(-1) if tensor.is_contiguous() else tensor.contiguous().reshape(-1)
+    return flattened(tensor)
+
+
+def flattened(tensor: Tensor) -> Tensor:
+    """Return a torch tensor flat, so that it can be viewed as bytes. Copies only if necessary."""
+    if tensor.is_conj() or tensor.is_neg():  # its memory does not hold its values
+        tensor = tensor.resolve_conj().resolve_neg()
+    # torch calls a single element contiguous whatever its stride, and `reshape` would keep that stride.
+    return tensor.contiguous().as_strided((tensor.numel(),), (1,))
 
 
 def write_back(tensor: Tensor, flat: Tensor) -> None:

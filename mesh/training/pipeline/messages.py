@@ -10,6 +10,7 @@ import torch
 
 from mesh.worker import activation_quantisation
 from mesh.worker.loader.shard import TORCH_DTYPES
+from transport.collectives.tensors import flattened
 
 _NAMES = {dtype: name for name, dtype in TORCH_DTYPES.items()} | {torch.int64: "int64"}
 _DTYPES = {name: dtype for dtype, name in _NAMES.items()}
@@ -56,7 +57,7 @@ def pack(tensor: torch.Tensor, code: str = "") -> tuple[list[Any], bytes]:
     if code:
         coded = activation_quantisation.encode(tensor.detach().flatten(0, -2).cpu().float().numpy(), code)
         return [_CODED, *tensor.shape], coded.tobytes()
-    flat = tensor.detach().cpu().contiguous().view(-1)
+    flat = flattened(tensor.detach().cpu())
     return [_NAMES[tensor.dtype], *tensor.shape], flat.view(torch.uint8).numpy().tobytes()
 
 

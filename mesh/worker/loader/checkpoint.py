@@ -18,6 +18,7 @@ from mesh.models.blocks.presence import Presence
 from mesh.models.files import weight_files
 from mesh.models.safetensors_header import check_read, read_header
 from mesh.models.steady_files import SteadyFiles
+from transport.collectives.tensors import flattened
 
 #: Bytes read at a time where the wanted columns or another dtype make a copy necessary; bounds the overhead of loading.
 CHUNK_BYTES = 8 << 20
@@ -127,5 +128,5 @@ class Safetensors:
 
 
 def _bytes_of(tensor: torch.Tensor) -> memoryview:
-    flat: Any = tensor.view(-1).view(torch.uint8).numpy()
+    flat: Any = flattened(tensor).view(torch.uint8).numpy()
     return memoryview(flat)

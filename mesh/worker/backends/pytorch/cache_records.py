@@ -14,6 +14,7 @@ import torch
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.kv.blocks import PagedSequence
 from mesh.worker.backends.pytorch.kv_cache import BlockPool, Buffer
+from transport.collectives.tensors import flattened
 
 _TENSOR, _DTYPE, _DEVICE = range(3)
 _DTYPES: Final = {str(each).encode(): each for each in vars(torch).values() if isinstance(each, torch.dtype)}
@@ -44,7 +45,7 @@ def unpack(record: bytes, device: str) -> Any:
 
 def _extension(value: object) -> msgpack.ExtType:
     if isinstance(value, torch.Tensor):
-        values = value.cpu().reshape(-1).contiguous().view(torch.uint8).numpy().data if value.numel() else b""
+        values = flattened(value.cpu()).view(torch.uint8).numpy().data if value.numel() else b""
         return msgpack.ExtType(_TENSOR, msgpack.packb((str(value.dtype).encode(), [*value.shape], values)))
     if isinstance(value, torch.dtype | torch.device):
         return msgpack.ExtType(_DTYPE if isinstance(value, torch.dtype) else _DEVICE, str(value).encode())
