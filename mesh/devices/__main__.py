@@ -140,7 +140,7 @@ def run(
                 wait_for_others()
             digest = hashlib.sha256(f"{platform.node()} {key}".encode()).hexdigest()[:16]
             shared = SpeedCache(shared_folder / digest)
-            speed = shared.get(key) if 0 <= shared.age_s(time.time()) < _FRESH_S else None
+            speed = shared.get(key) if abs(shared.age_s(time.time())) < _FRESH_S else None
             if speed is None and estimated:
                 return estimate(load_torch, found, threads)
             if speed is None:

@@ -96,7 +96,7 @@ def running(ending: str = READY) -> Iterator[RunningPeer]:
             continue
         # A killed peer leaves its file, and another process may get its id. A peer that starts has no lock yet.
         if ending == STARTING:
-            is_current = 0 <= time.time() - written < START_S
+            is_current = abs(time.time() - written) < START_S  # a file server's clock may be ahead
         else:
             is_current = lock_holder(Path(peer.data_dir)) == peer.pid
         if is_current:

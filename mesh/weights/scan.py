@@ -54,8 +54,8 @@ logger = logging.getLogger(__name__)
 
 #: Increase this when the saved format changes.
 VERSION = 2
-#: A file modified this recently may change again without a new timestamp, because kernels keep file times in ticks of
-#: up to 10 ms.
+#: Hashing begins this long after a file's times are read, so that any later change gets other ones. Kernels keep them
+#: in ticks of up to 10 ms, and a file server by a clock that does not tell this machine how old they are.
 _TICK_S = 0.02
 
 
@@ -146,7 +146,7 @@ def scan(
     try:
         weights, small = parts(folder)
         before = stats(folder)
-        _settle(before)
+        time.sleep(_TICK_S)
         total = sum(size for _, size, *_ in before)
         check_size(name, files=len(before), total_bytes=total)
         done = 0
@@ -178,14 +178,6 @@ def scan(
 def scan_file(path: Path) -> Manifest:
     """Hash a single file and return a manifest for it, without tensors. Raises ModelError or OSError."""
     return Manifest(path.name, (_entry(path, 0, lambda count: None),), ())
-
-
-def _settle(found: list[tuple[str, int, int, int, int]]) -> None:
-    """Sleep until the clock has ticked past the newest ctime, so that any later change gets a different timestamp."""
-    newest_s = max((changed_ns for _, _, _, changed_ns, _ in found), default=0) / 1e9
-    age_s = time.time() - newest_s
-    if 0 <= age_s < _TICK_S:
-        time.sleep(_TICK_S - age_s)
 
 
 def _entry(path: Path, head: int, more: Callable[[int], None]) -> FileEntry:

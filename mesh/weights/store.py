@@ -289,6 +289,7 @@ class Store:
                 fetch.lose_origin("its files at the hub are others")
             with self.hub.measuring(None if request.spare else hub):
                 await fetch.blocks(model, needed, hub)
+            await trio.to_thread.run_sync(model.notice_changes)  # any later change is another program's
             folder = model.folder
 
         try:

@@ -71,7 +71,8 @@ class Outline(NamedTuple):
     @property
     def is_current(self) -> bool:
         """Whether the outline can be used without asking the hub. A model that has run stays pinned to its commit."""
-        return self.hashes.is_dir() or 0 <= time.time() - (self.home / _RECORD).stat().st_mtime < FRESH_S
+        # A file server's clock may be ahead.
+        return self.hashes.is_dir() or abs(time.time() - (self.home / _RECORD).stat().st_mtime) < FRESH_S
 
     def place(self, file: HubFile) -> Path:
         """The local path of a listed file."""
