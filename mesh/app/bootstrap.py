@@ -39,6 +39,7 @@ from mesh.launchers.opening import nodes_of
 from mesh.models.remote.outline import OUTLINES
 from mesh.processes.forking import ForkServer
 from mesh.tasks.daemon.host import TaskHost
+from topology.weights.rules import keeps_spares
 from transport.place import BindAddress
 from transport.ucx import rdma
 
@@ -97,6 +98,7 @@ async def open_foundation(
     nodes = nodes_of(config)
     log_notices(found)
     devices = left_for_jobs(config, found)
+    is_priced = any((config.price_per_hour, *(spec.price_per_hour for spec in config.specs)))
     transports = backends(config, devices, rdma=bool(await trio.to_thread.run_sync(rdma.usable_devices)))
     cluster = open_cluster(
         config.data_dir,
@@ -144,6 +146,7 @@ async def open_foundation(
             published=config.data_dir / "published",
             withhold=config.withhold,
             download_drafts=config.download_drafts,
+            keeps_spares=keeps_spares(config.spare_weights, is_priced=is_priced),
             delay_s=reaching.delay_s,
             publish=lambda rows: gossip.publish(HELD, rows),
             held=lambda: gossip.entries(HELD),

@@ -265,10 +265,11 @@ class CachedModel:
 class WeightsCache:
     """The disk cache of models in `path`. `limit_bytes` is `weights_cache`, or 0 for the default."""
 
-    def __init__(self, path: Path, limit_bytes: int = 0) -> None:
+    def __init__(self, path: Path, limit_bytes: int = 0, *, keeps_spares: bool = True) -> None:
         """Open the existing models and delete damaged ones."""
         self.path = path
         self._limit_bytes = limit_bytes
+        self._keeps_spares = keeps_spares
         self.models: dict[bytes, CachedModel] = {}
         #: By root hash: the mask of the blocks that workers have loaded, and the runs of layers that other sites hold.
         self.loaded: Mapping[bytes, int] = {}
@@ -423,17 +424,19 @@ class WeightsCache:
         return list(shrunk)
 
     def surplus(self) -> dict[bytes, int]:
-        """The masks of the spare blocks for which the disk has no room any more, by root hash. Raises OSError."""
+        """The masks of the spare blocks that have to leave, by root hash. Raises OSError."""
         disk = self.disk()
-        if spare_room(disk) or not any(model.spare & model.have.mask for model in self.models.values()):
+        has_room = self._keeps_spares and spare_room(disk)
+        if has_room or not any(model.spare & model.have.mask for model in self.models.values()):
             return {}
         pieces = self.pieces()
-        return _masks(surplus(disk, pieces), pieces)
+        return _masks(surplus(disk, pieces, keeps_spares=self._keeps_spares), pieces)
 
     def evict_surplus(self) -> None:
         """Evict the `surplus`. Raises OSError."""
+        why = "the cache has no room for them" if self._keeps_spares else "this site keeps none"
         for root in (chosen := self.surplus()):
-            logger.info("spare copies of %s leave: the cache has no room for them", self.models[root].manifest.name)
+            logger.info("spare copies of %s leave: %s", self.models[root].manifest.name, why)
         self._evict_masks(chosen)
 
     def _evict_masks(self, masks: Mapping[bytes, int]) -> None:

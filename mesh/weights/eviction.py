@@ -17,6 +17,7 @@ Rules:
    They never exceed a `weights_cache` that the site has set.
 3. Spare copies may never be used, so they evict nothing. They stay within the plain limit, and leave the margin free.
    If other files fill the disk or the limit falls, spare copies leave until that holds again. Nothing else leaves then.
+   At a site that keeps no spare copies, all of them leave.
 4. Needed layers are never evicted. If new layers would not fit even after all others had left, they are refused, and
    nothing is evicted.
 5. When needed layers arrive, other layers leave until the cache, with the new layers, is within its plain limit. Spare
@@ -122,9 +123,9 @@ def victims(disk: Disk, pieces: Iterable[Piece], need: int, *, spare: bool = Fal
     return chosen
 
 
-def surplus(disk: Disk, pieces: Iterable[Piece]) -> list[Piece]:
+def surplus(disk: Disk, pieces: Iterable[Piece], *, keeps_spares: bool = True) -> list[Piece]:
     """Rule 3: the spare copies that have to leave now, in their order."""
-    excess = disk.used - _spare_limit(disk)
+    excess = disk.used - (_spare_limit(disk) if keeps_spares else 0)
     chosen = []
     for piece in sorted((each for each in pieces if each.is_spare and not each.is_kept), key=_eviction_order):
         if excess > 0:

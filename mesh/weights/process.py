@@ -44,6 +44,7 @@ def main() -> None:
     parser.add_argument("directory", type=Path)
     parser.add_argument("--place", type=_place, default=LOOPBACK, help="where other sites reach this one: a JSON list")
     parser.add_argument("--limit-bytes", type=int, default=0, help="of the cache; 0: half of the disk's free space")
+    parser.add_argument("--no-spares", action="store_true", help="spare copies leave the cache")
     parser.add_argument("--rate", type=float, default=0.0, help="bytes a second to send at most; 0: no limit")
     parser.add_argument("--online", action="store_true", help="it may contact the Hugging Face hub")
     options = parser.parse_args()
@@ -80,6 +81,7 @@ async def _run(options: argparse.Namespace, commands: int, events: int) -> None:
             nursery,
             tell,
             limit_bytes=options.limit_bytes,
+            keeps_spares=not options.no_spares,
             bucket=bucket,
             online=options.online,
             place=options.place,

@@ -79,6 +79,7 @@ class Store:
         emit: Emit,
         *,
         limit_bytes: int = 0,
+        keeps_spares: bool = True,
         bucket: TokenBucket | None = None,
         online: bool = False,
         place: BindAddress = LOOPBACK,
@@ -87,7 +88,7 @@ class Store:
         self._place = place
         self._driver = driver
         self._emit = emit
-        self._cache = WeightsCache(path / "models", limit_bytes)
+        self._cache = WeightsCache(path / "models", limit_bytes, keeps_spares=keeps_spares)
         self._own = OwnModels(path / "scanned")
         self._fetches: dict[int, Fetch] = {}
         self._priority = FetchPriority()
@@ -108,7 +109,7 @@ class Store:
     async def watch(self) -> None:
         """Report arriving layers, deleted or damaged files and changes of the free space, until cancelled.
 
-        Spare copies leave when the disk has no room for them, and are verified meanwhile.
+        Spare copies leave when the disk has no room for them or the site keeps none, and are verified meanwhile.
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._scrub)

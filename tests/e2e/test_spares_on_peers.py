@@ -2,6 +2,7 @@
 
 import os
 import shutil
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,12 +15,20 @@ from tests.support.e2e.friends import WAIT_S, Friends, until
 pytestmark = pytest.mark.long
 
 
-def test_a_spare_copy_is_true_and_modest(tmp_path, capsys):
+@pytest.fixture
+def spare(tmp_path):
+    """A job on two of three sites, whose spare copy is complete at the `idle` one."""
+
     def copied_bytes():
         return sum(path.stat().st_blocks * 512 for path in fleet.data_dir(idle).glob("weights/models/*/*/*.gguf"))
 
     def is_copied():
         return job.refresh().survival.get("spare_share") == 1 and copied_bytes() > DRAFT.stat().st_size / 4
+
+    def restart(**settings):
+        fleet.leave(idle)
+        own[idle].update(settings)
+        fleet.start(idle)
 
     shutil.copy(DRAFT, tmp_path / "big.gguf")
     device, own = (f"cpu,threads=1,memory=180MiB,{SPEED}",), {"s0": {"models": str(tmp_path)}}
@@ -30,16 +39,29 @@ def test_a_spare_copy_is_true_and_modest(tmp_path, capsys):
             job = client.submit("big.gguf").wait(WAIT_S)
             (idle,) = set(fleet.sites).difference(job.plan.sites)
             until(is_copied)
-            for path in fleet.data_dir(idle).glob("weights/models/*/*/*.gguf"):
-                os.truncate(path, 0)
-            until(is_copied)
-            assert "blocks are damaged, and are fetched again" in fleet.log(idle)
+            yield SimpleNamespace(
+                fleet=fleet, job=job, idle=idle, copied_bytes=copied_bytes, is_copied=is_copied, restart=restart
+            )
 
-            assert main(["rm", "big", "--peer", fleet.address(idle)]) == 0
-            assert "`spare_weights = false`" in capsys.readouterr().err
-            until(is_copied)
-            job.cancel()
-        fleet.leave(idle)
-        own[idle]["weights_cache"] = "5MiB"
-        fleet.start(idle)
-        until(lambda: copied_bytes() <= 5 << 20)
+
+def test_a_spare_copy_is_true_and_modest(spare, capsys):
+    fleet, idle = spare.fleet, spare.idle
+    for path in fleet.data_dir(idle).glob("weights/models/*/*/*.gguf"):
+        os.truncate(path, 0)
+    until(spare.is_copied)
+    assert "blocks are damaged, and are fetched again" in fleet.log(idle)
+
+    assert main(["rm", "big", "--peer", fleet.address(idle)]) == 0
+    assert "`spare_weights = false`" in capsys.readouterr().err
+    until(spare.is_copied)
+    spare.job.cancel()
+    spare.restart(weights_cache="5MiB")
+    until(lambda: spare.copied_bytes() <= 5 << 20)
+
+
+@pytest.mark.parametrize("setting", [{"spare_weights": False}, {"price_per_hour": 1.0}], ids=str)
+def test_a_site_that_turns_spare_copies_off_deletes_them_and_the_job_says_so(spare, setting):
+    spare.restart(**setting)
+    until(lambda: spare.copied_bytes() <= 5 << 20)
+    until(lambda: f"{spare.idle} takes no spare copies" in str(spare.job.refresh().survival))
+    assert spare.job.refresh().survival["spare_share"] < 1

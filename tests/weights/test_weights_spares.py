@@ -2,6 +2,7 @@
 
 import os
 import time
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -9,6 +10,7 @@ import trio
 from mesh.errors import ModelError
 from mesh.models.blocks.manifest import BLOCK_BYTES
 from mesh.weights import cache as cache_module
+from mesh.weights import changes
 from mesh.weights.cache import WeightsCache
 from mesh.weights.store import SWEEP_S, Store
 from tests.support.weights.cached_models import model
@@ -127,3 +129,37 @@ def test_writing_a_model_asks_for_its_file_s_status_only_once(tmp_path, monkeypa
         patch.setattr(os, "fstat", lambda descriptor: asked.append(descriptor) or fstat(descriptor))
         assert all(cached.write(*each) for each in enumerate(blocks))
     assert len(asked) == 1 and not cached.unverified(range(8))
+
+
+async def test_a_site_that_keeps_no_spare_copies_deletes_those_alone(folder, autojump_clock):
+    assert await held_after(1, folder, keeps_spares=False) == {"downloaded": 3}
+    assert len(list((folder / "models").iterdir())) == 1
+
+
+@pytest.mark.parametrize("skew_s", [-60, 0, 60])
+def test_own_writes_are_told_from_others_where_a_file_server_sets_the_times(tmp_path, monkeypatch, skew_s):
+    unsent, times, pwrite, fstat = set(), {}, os.pwrite, os.fstat
+
+    def status(descriptor):
+        """As over NFS, where the question sends the written data, and the server then reads its clock."""
+        if descriptor in unsent:
+            unsent.remove(descriptor)
+            times[descriptor] = time.time_ns() + skew_s * 10**9
+        return SimpleNamespace(st_size=fstat(descriptor).st_size, st_mtime_ns=times.get(descriptor, 0))
+
+    monkeypatch.setattr(changes, "os", SimpleNamespace(fstat=status))
+    monkeypatch.setattr(os, "pwrite", lambda descriptor, *rest: unsent.add(descriptor) or pwrite(descriptor, *rest))
+    cached = fill(WeightsCache(tmp_path), "m", 3)
+    assert not cached.unverified(range(3)) and not cached.is_suspect
+    unsent.update(times)  # by another program
+    assert cached.unverified(range(3)) == [0, 1, 2]
+
+
+def test_looks_during_an_own_change_suspect_nobody(tmp_path):
+    with (tmp_path / "file").open("wb") as file:
+        watch = changes.ChangeWatch([file.fileno()])
+        with watch.own(0) as descriptor:
+            for size in (9, 0, 9):
+                os.ftruncate(descriptor, size)
+                assert not watch.has_seen_others()
+        assert not watch.has_seen_others()

@@ -52,7 +52,7 @@ Rules:
    `spare_weights=true`.
 7. A site never sends, relays or receives spare copies while it is drained, is on battery or has `probes = false`.
    Otherwise its setting `spare_weights` decides. That is on by default, except at a site with a price, whose traffic
-   may cost money too.
+   may cost money too. A site where it is off also deletes the copies that it has.
 8. After its owner restarts, a job takes its stored plan if that still fits, because those weights are on disk. If that
    plan had dropped a constraint or a draft model that is now back, the job is planned again. It takes the new plan
    unless the stored plan's transfer, plus 30 s, is much shorter than the new plan's. But if the stored plan's workers
@@ -214,8 +214,13 @@ def spare_scope(job: SpareFacts) -> tuple[SpareScope, str]:
     return SpareScope.MESH, ""
 
 
+def keeps_spares(setting: bool | None, *, is_priced: bool) -> bool:
+    """Whether a site keeps spare copies on its disk."""
+    return not is_priced if setting is None else setting
+
+
 def shares_spares(setting: bool | None, *, is_priced: bool, is_drained: bool, on_battery: bool, probes: bool) -> bool:
     """Whether a site sends, relays and receives spare copies now. A paused site is drained."""
     if is_drained or on_battery or not probes:
         return False
-    return not is_priced if setting is None else setting
+    return keeps_spares(setting, is_priced=is_priced)

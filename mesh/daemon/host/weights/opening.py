@@ -50,6 +50,7 @@ async def open_weights(
     trust_texts: Sequence[str] | None,
     outlines: Path,
     download_drafts: bool = False,
+    keeps_spares: bool = True,
 ) -> AsyncIterator[SiteWeights]:
     """Create and yield the site's `SiteWeights`. The store process starts lazily, unless an earlier run left models.
 
@@ -60,6 +61,7 @@ async def open_weights(
     words = [str(word) for option in options.items() for word in option]
     online = models is None and not offline()
     words += ["--online"] if online else []
+    words += [] if keeps_spares else ["--no-spares"]
     command = python_module("mesh.weights.process", str(folder), *words)
     has_folder = exists(str(folder))
     await trio.to_thread.run_sync(prune, texts)
