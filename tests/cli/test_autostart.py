@@ -45,7 +45,7 @@ def _home(monkeypatch, tmp_path):
         monkeypatch.setattr(service_managers, name, tmp_path / "system")
     monkeypatch.setattr(service_managers, "sys", SimpleNamespace(platform="linux"))
     monkeypatch.setattr(platform, "release", lambda: "6.1.0")
-    monkeypatch.setattr(background, "wait_ready", lambda data_dir: None)  # the stand-ins start nothing
+    monkeypatch.setattr(background, "wait_ready", lambda *arguments: None)  # the stand-ins start nothing
     yield
     main(["down", "--all"])
 

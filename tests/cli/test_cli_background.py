@@ -2,16 +2,21 @@
 
 import json
 import os
+import signal
 import socket
 import subprocess
 import sys
+import time
+from types import SimpleNamespace
 
 import pytest
 
 from mesh.cli import main
+from mesh.cli.site import background
 from mesh.cli.site.background import ensure_peer
 from mesh.common.peer_lock import lock_holder
-from mesh.errors import ConfigError, PlanError
+from mesh.daemon.trust.announce import announced
+from mesh.errors import ConfigError, MeshError, PlanError
 from mesh.rpc import running
 from simulations.processes import free_ports
 
@@ -54,6 +59,35 @@ def test_run_starts_a_peer_and_says_so(capsys, tmp_path):
     said = capsys.readouterr().err
     assert "starting one in the background" in said and "`mesh down` stops it" in said
     assert len(list(running.running())) == 1
+
+
+def test_run_says_at_once_that_its_new_peer_has_ended(capsys, tmp_path, monkeypatch):
+    start = background.start
+
+    def start_and_crash(options, data_dir, meanwhile):
+        greeting = start(options, data_dir, meanwhile)
+        os.kill(lock_holder(data_dir), signal.SIGKILL)
+        os.truncate(next(running.folders()[0].glob("*.json")), 0)  # it must not be found while it dies
+        return greeting
+
+    monkeypatch.setattr(background, "start", start_and_crash)
+    assert main(["run", str(tmp_path / "missing"), "Hi"]) == 1
+    said = capsys.readouterr().err.splitlines()[-1]
+    assert "ended right after it was started: see" in said and said.endswith("peer.log")
+
+
+def test_a_service_may_take_its_time_to_appear_but_not_to_return(tmp_path, monkeypatch):
+    def life():
+        yield  # no process yet
+        with announced("ams", tmp_path, "127.0.0.1:1", "127.0.0.1:1", running.STARTING):
+            yield
+        yield
+
+    steps = life()
+    monkeypatch.setattr(background, "time", SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: next(steps)))
+    with pytest.raises(MeshError, match="ended right after it was started: see the log"):
+        background.wait_ready(tmp_path, "the log", begins_s=60)
+    assert next(steps, "over") == "over"
 
 
 @pytest.mark.parametrize("by", ["option", "variable"])

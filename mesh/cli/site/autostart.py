@@ -86,7 +86,7 @@ def autostart(
         stop(peer, STOP_S)
     try:
         manager.start()
-        wait_ready(data_dir)
+        wait_ready(data_dir, manager.log_place(data_dir / LOG_FILE), manager.begins_s)
     except MeshError as error:
         raise ConfigError(f"{error}; `mesh autostart --off` and `mesh up -d` undo this") from None
     when = "with this distribution" if is_wsl() else "by itself"

@@ -20,7 +20,7 @@ from mesh.common.environment import PREFIX
 from mesh.common.peer_lock import lock_holder
 from mesh.errors import BY_CODE, ConfigError, DataDirInUse, DeadlineExceeded, MachineNotReady, MeshError
 from mesh.processes.interpreter import python_module
-from mesh.rpc.running import POLL_S, START_S, RunningPeer, running
+from mesh.rpc.running import POLL_S, READY, START_S, STARTING, RunningPeer, running
 
 if TYPE_CHECKING:
     from mesh.config import PeerConfig
@@ -59,7 +59,7 @@ def ensure_peer(peer: str | None) -> str | None:
         greeting = start((), data_dir, meanwhile=partial(importlib.import_module, "mesh.client.blocking"))
     except DataDirInUse:
         greeting = []  # another command started it concurrently
-    started = wait_ready(data_dir)
+    started = wait_ready(data_dir, str(data_dir / LOG_FILE))
     note(f"{started.site} is up at {started.called}; {how_to_stop(data_dir)}")
     if dashboard := next((line for line in greeting if "://" in line), ""):
         note(dashboard)
@@ -168,12 +168,24 @@ def _start_error(exit_code: int, logged: str, data_dir: Path) -> MeshError:
     return kind(errors[-1] if errors else f"the peer ended with code {exit_code}: see {data_dir / LOG_FILE}")
 
 
-def wait_ready(data_dir: Path) -> RunningPeer:
-    """Wait until the peer of `data_dir` is ready, and return it. Raises DeadlineExceeded."""
-    deadline = time.monotonic() + START_S
-    while time.monotonic() < deadline:
-        for peer in running():
-            if Path(peer.data_dir) == data_dir:
-                return peer
+def wait_ready(data_dir: Path, log: str, begins_s: float = 0.0) -> RunningPeer:
+    """Wait until the peer of `data_dir` is ready, and return it. Its process may take `begins_s` to appear.
+
+    Raises MeshError if the peer has ended, and DeadlineExceeded. Both send the user to `log`.
+    """
+    now = time.monotonic()
+    deadline, begins_by = now + START_S, now + begins_s
+    while (now := time.monotonic()) < deadline:
+        if (peer := _peer_of(data_dir, READY)) is not None:
+            return peer
+        # In this order, because a look at the lock could refuse it to a peer that is starting.
+        if _peer_of(data_dir, STARTING) or lock_holder(data_dir):
+            begins_by = now
+        elif now >= begins_by:
+            raise MeshError(f"the peer of {data_dir} ended right after it was started: see {log}")
         time.sleep(POLL_S)
-    raise DeadlineExceeded(f"the peer of {data_dir} does not answer: see {data_dir / LOG_FILE}")
+    raise DeadlineExceeded(f"the peer of {data_dir} does not answer: see {log}")
+
+
+def _peer_of(data_dir: Path, ending: str) -> RunningPeer | None:
+    return next((peer for peer in running(ending) if Path(peer.data_dir) == data_dir), None)

@@ -28,6 +28,9 @@ COMMAND_S: Final = 700.0
 class ServiceManager(ABC):
     """The manager of the system's services, or of the user's, for one site."""
 
+    #: How long after `start` the peer's process may take to appear.
+    begins_s = 0.0
+
     def __init__(self, site: str, *, is_system: bool) -> None:
         self._name = f"isthmus-{site}"
         self._is_system = is_system
@@ -40,6 +43,10 @@ class ServiceManager(ABC):
     @abstractmethod
     def install(self, service: ServiceSpec, log: Path) -> None:
         """Make the service start by itself from now on. A manager without a journal writes to `log`."""
+
+    @abstractmethod
+    def log_place(self, log: Path) -> str:
+        """Where a user reads the log of a service that was installed with `log`."""
 
     @abstractmethod
     def start(self) -> None:
@@ -86,6 +93,9 @@ class _Systemd(ServiceManager):
             except ConfigError:
                 note(f"the peer runs only while you are logged in, until `sudo loginctl enable-linger {os.getuid()}`")
 
+    def log_place(self, log: Path) -> str:
+        return f"`journalctl {'--unit' if self._is_system else '--user-unit'} {self._name}`"
+
     def start(self) -> None:
         self._systemctl("restart", self.path.name)
 
@@ -131,6 +141,8 @@ class _Systemd(ServiceManager):
 
 
 class _Launchd(ServiceManager):
+    begins_s = 30.0  # launchctl does not wait for it
+
     @property
     def path(self) -> Path:
         return (SYSTEM_JOBS if self._is_system else Path.home() / "Library/LaunchAgents") / f"{self._name}.plist"
@@ -144,6 +156,9 @@ class _Launchd(ServiceManager):
         self._write(self.path, launchd_job(service, self._name, log))
         if not self._is_system:
             note("macOS starts it when you log in; with --system, at boot")
+
+    def log_place(self, log: Path) -> str:
+        return str(log)
 
     def start(self) -> None:
         self._unload()
