@@ -91,3 +91,13 @@ def test_one_late_count_on_a_slow_line_is_no_train():
         burst.add(packet * 0.024 + (0.017 if packet == 50 else 0), packet * 1448)
     size, seconds = burst.rate()
     assert size / seconds == pytest.approx(1448 / 0.024)
+
+
+@pytest.mark.parametrize("pause_s", [0.03, 0.2, 0.22, 1.0])
+def test_a_pause_does_not_count_on_a_link_that_carries_the_whole_burst_within_a_round(pause_s):
+    def arrivals():
+        for chunk in range(1, 1025):
+            total = chunk << 15
+            yield total / 1.6e9 + (pause_s if chunk > 32 else 0.0), total
+
+    assert measured(arrivals(), 30e-6)[0] == pytest.approx(1.6e9, rel=0.05)

@@ -61,9 +61,12 @@ class Dispersion:
     def rate(self) -> tuple[int, float]:
         """The link's rate, as (bytes, seconds); (0, 0.0) if it is not known yet.
 
-        If no packet train could be timed, this is the average over everything received.
+        A fast link carries the whole burst in less than a round, so that round counts if no other had a train. If it
+        has none either, the rate is the average over everything received, pauses included.
         """
         found = self._found[-LAST:]
+        if not found and self._round and (unfinished := _of_round(self._round, SILENCE * self._round_s))[1]:
+            return unfinished
         if not found:
             return self._last[1] - self._first[1], self._last[0] - self._first[0]
         seconds = sum(seconds for _, seconds in found)
