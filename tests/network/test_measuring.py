@@ -196,6 +196,14 @@ async def test_a_home_line_is_measured_on_request_although_its_packet_trains_are
     assert links.bandwidth("b") == pytest.approx(500e3)
 
 
+async def test_who_asks_for_a_link_s_figures_learns_that_they_cannot_be_measured():
+    with pytest.raises(RequestError, match="probes = false"):
+        await measuring(FakeGossip(), enabled=False).choose("b", ["tcp"])
+    own = measuring(FakeGossip())
+    with mock.patch.object(own, "_figures", side_effect=RequestError("b is busy")), pytest.raises(RequestError):
+        await own.choose("b", ["tcp"])
+
+
 WON, LOST = {"tcp": SLOW, "ucx": FAST}, {"tcp": FAST, "ucx": SLOW}
 BOTH = ("ucx", "tcp")
 

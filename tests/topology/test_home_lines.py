@@ -5,7 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from mesh.daemon.owner.planning.encodings import measure_hops, slow_lossless_hop, with_former_codes
+from mesh.daemon.owner.planning.encodings import far_hops, slow_lossless_hop, with_former_codes
+from mesh.daemon.owner.planning.first_links import measure
 from tests.support.topology.meshes import SMOL, cpu, mesh, site
 from topology import ConstraintError, Snapshot, partition
 from topology.constraints import DEFAULT_CODE
@@ -102,12 +103,12 @@ def test_a_link_that_turns_out_slow_is_noticed():
 async def test_a_first_plan_has_its_unknown_links_measured_once(autojump_clock):
     plan, asked = split(homes(125e6)), []
 
-    async def measure(target, backends):
+    async def probe(target, backends):
         asked.append(target)
 
     view = SimpleNamespace(
         snapshot=lambda: mesh(homes().sites, {"a-b": 30.0}, bandwidth_measured=bool(asked)),
-        peer=lambda site: SimpleNamespace(measure=measure),
+        peer=lambda site: SimpleNamespace(measure=probe),
     )
-    assert [await measure_hops(plan, view) for _ in range(2)] == [True, False]
+    assert [await measure(far_hops(plan, view.snapshot()), view) for _ in range(2)] == [True, False]
     assert asked == [plan.ring[1]]

@@ -162,13 +162,16 @@ class LinkMeasurer:
         end, or makes one.
 
         Without a measurement the choice is TCP between sites, because UCX needs RDMA there, and the first backend
-        within a site. Asking about TCP alone has a wide link's bandwidth measured. Raises RequestError if `backends` is
-        empty.
+        within a site. Raises RequestError if `backends` is empty. Asking about TCP alone has a link's bandwidth and
+        round trip measured, and raises MeshError if they cannot be.
         """
         if not backends:
             raise RequestError(f"{self._site} and {site} share no transport")
         candidates = self._comparable(site, backends)
-        measures = len(candidates) > 1 or (tuple(backends) == ("tcp",) and site in self._gossip.rtts())
+        wants_figures = tuple(backends) == ("tcp",) and site in self._gossip.rtts()
+        if wants_figures and not self._enabled:
+            raise self._refusal
+        measures = len(candidates) > 1 or wants_figures
         if measures and self._enabled and not (self._on_nodes and site == self._site):
             with trio.move_on_after(START_S + LIMIT_S):  # a probe under way may be of this link, and bars another
                 while self._measuring is not None and self._is_due(site, candidates):
@@ -179,10 +182,16 @@ class LinkMeasurer:
                     best = await self._measure(site, self._comparable(site, self._backends))
                     return best if best in candidates else candidates[0]
                 except MeshError as error:
+                    if wants_figures:
+                        raise
                     logger.warning("the transports to %s were not compared: %s", site, error)
         if (agreed := self._agreed(site)) in candidates:
             return agreed
         return "tcp" if site != self._site and "tcp" in candidates else candidates[0]
+
+    @property
+    def _refusal(self) -> RequestError:
+        return RequestError(f"{self._site} takes part in no measurements (probes = false)")
 
     def _their_choice(self, site: str) -> str | None:
         return read(self._gossip.entry(site, LINKS)).get(self._site, LinkReport()).transport
@@ -276,7 +285,7 @@ class LinkMeasurer:
         end dials them. Raises RequestError if this site has probes turned off, or no time for this one.
         """
         if not self._enabled:
-            raise RequestError(f"{self._site} takes part in no measurements (probes = false)")
+            raise self._refusal
         if len(key) != 32:
             raise RequestError("a measurement has a key of 32 bytes")
         compares = len(set(backends) & set(self._backends)) > 1

@@ -2,25 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import replace
 from itertools import pairwise
-from typing import Final
 
-import trio
-
-from mesh.daemon.jobs.peers import ClusterView
-from mesh.daemon.owner.timing import GLANCE_S, GOSSIP_S, RETRY_S
-from mesh.errors import MeshError
 from topology import Plan
 from topology.explain.comparisons import ENCODED
 from topology.network.encodings import LINE_RTT_S, bears_encoding, encodes_if_slow, is_slow
 from topology.network.paths import carries
 from topology.snapshot import Snapshot
-
-#: How long a first plan waits for its links to be measured.
-_MEASURE_S: Final = 2 * RETRY_S
-_TCP: Final = ("tcp",)
 
 
 def _open_hops(plan: Plan, snapshot: Snapshot) -> list[tuple[str, str]]:
@@ -42,26 +31,12 @@ def slow_lossless_hop(plan: Plan, snapshot: Snapshot) -> str:
     return ""
 
 
-async def measure_hops(plan: Plan, view: ClusterView) -> bool:
-    """Have the links measured on which a ring's encodings depend, where nobody has yet. Returns whether any was."""
-
-    def unmeasured() -> set[tuple[str, str]]:
-        far = (link for link in view.snapshot().links if link.reachable and link.measured and link.rtt_s >= LINE_RTT_S)
-        return {(link.source, link.target) for link in far if not link.bandwidth_measured}
-
+def far_hops(plan: Plan, snapshot: Snapshot) -> set[tuple[str, str]]:
+    """The hops of a ring whose encodings depend on their bandwidth."""
     if not any(bears_encoding(plan.model, stage.rank0.held) for stage in plan.stages[:-1]):
-        return False
-    hops = set(_open_hops(plan, view.snapshot())) & unmeasured()
-    with trio.move_on_after(_MEASURE_S):
-        for source, target in 2 * sorted(hops):  # a site refuses a measurement while it takes part in another
-            if (source, target) not in unmeasured():
-                continue
-            with suppress(MeshError):
-                await view.peer(source).measure(target, _TCP)
-                with trio.move_on_after(GOSSIP_S):
-                    while (source, target) in unmeasured():  # noqa: ASYNC110 - the view has no event for this
-                        await trio.sleep(GLANCE_S)
-    return bool(hops - unmeasured())
+        return set()
+    links = (snapshot.link(*hop) for hop in _open_hops(plan, snapshot))
+    return {(link.source, link.target) for link in links if link and link.measured and link.rtt_s >= LINE_RTT_S}
 
 
 def with_former_codes(plan: Plan, former: Plan, snapshot: Snapshot) -> Plan:

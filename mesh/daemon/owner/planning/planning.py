@@ -29,8 +29,9 @@ from mesh.daemon.owner.listing import ring_index
 from mesh.daemon.owner.planning.capacity import answering, await_rival_owner, priced_devices, withholds_rent
 from mesh.daemon.owner.planning.draft_choice import DraftChoice
 from mesh.daemon.owner.planning.drafting import chance_of, leaks_draft, planned, token_bytes, with_counted_head
-from mesh.daemon.owner.planning.encodings import measure_hops, with_former_codes
+from mesh.daemon.owner.planning.encodings import far_hops, with_former_codes
 from mesh.daemon.owner.planning.estimates import estimate, with_served_layers, with_stores
+from mesh.daemon.owner.planning.first_links import deciding_links, measure, with_near_links_at_best
 from mesh.daemon.owner.planning.former import former_if_alike
 from mesh.daemon.owner.planning.head_choice import with_head_beside
 from mesh.daemon.owner.planning.inventory import reusable_workers
@@ -488,10 +489,16 @@ class RingPlanner:
         return [*left_out(self._view), *faulty]
 
     async def on_measured_links(self, info: ModelInfo, plan: Plan) -> Plan:
-        """A job's first `plan`, or a new one if its encodings depend on links that had to be measured first."""
+        """A job's first `plan`, or a new one if its sites or its encodings depend on links that were unmeasured."""
+        with contextlib.suppress(TopologyError):
+            snapshot = self._usable(frozenset(), self._taken())
+            if self._ring.job.plan is None and (hoped := with_near_links_at_best(snapshot)) is not snapshot:
+                at_best = await self._partition(info, hoped, self._ring.wanted, None, (), terms=_TRIAL)
+                if await measure(deciding_links(plan, at_best, snapshot), self._view):
+                    plan = await self.following(info)
         with contextlib.suppress(TopologyError):
             for _ in range(0 if self._ring.wanted.codes else _MEASURED_PLANS):
-                if not await measure_hops(plan, self._view):
+                if not await measure(far_hops(plan, self._view.snapshot()), self._view):
                     break
                 plan = await self.following(info)
         return plan
