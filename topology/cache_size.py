@@ -15,7 +15,7 @@ from topology.constraints import Constraints
 from topology.cost import whole_stage
 from topology.cost.memory import activation_bytes, copies_bytes
 from topology.cost.weights import head_kv_bytes, kv_by_layer, states_by_layer
-from topology.model import DEFAULT_CONTEXT, GGML, MAX_DRAFTED
+from topology.model import DEFAULT_CONTEXT, GGML, MAX_DRAFTED, WHOLE
 from topology.plan import Elastic, Plan, Shard, Stage, Standby, device_of
 from topology.snapshot import Device, Snapshot
 from topology.units import format_bytes
@@ -243,7 +243,10 @@ def _cache_bytes(plan: Plan, stage: Stage, shard: Shard, size: CacheSize) -> int
         in_layers = whole_stage.memory_by_layer(plan.model, form, *size, shard.fractions(plan.model))
         margin = whole_stage.margin_bytes(plan.model, form, *size, is_whole=layers == slice(0, plan.model.layers))
         chunks = whole_stage.large_chunk_bytes(plan.model, form, shard.prefill_rows, tokens)
-        return sum(in_layers[layers]) + margin + head + chunks
+        part = WHOLE if shard.group_size else shard.fractions(plan.model)
+        is_last = stage.end == plan.model.layers
+        scratch = whole_stage.scratch_bytes(plan.model, form, shard.kind, tokens, last=is_last, part=part)
+        return sum(in_layers[layers]) + margin + head + chunks + scratch
     model = replace(plan.model, dtype=shard.dtype) if shard.dtype else plan.model
     kv_heads = shard.kv_heads[1] - shard.kv_heads[0]
     working = activation_bytes(model, 0, 0, size.context) + copies_bytes(model, shard.kind, kv_heads, tokens)

@@ -418,6 +418,7 @@ class GpuGroupDict(TypedDict):
     sum_s: float
     bandwidth: float
     takes_stages: bool
+    smaller: Sequence[Sequence[float]]
 
 
 class DeviceDict(TypedDict):
@@ -481,6 +482,7 @@ class SiteDict(TypedDict):
     relay_bandwidth: float
     disk: DiskDict | None
     host_sum_bandwidth: float
+    hardware: str
 
 
 class LinkDict(TypedDict):

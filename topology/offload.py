@@ -14,6 +14,9 @@ reads. That is little better than keeping half of the layers' experts on the GPU
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
+from collections.abc import Sequence
+from itertools import accumulate
 from typing import Final, NamedTuple
 
 #: Without being told otherwise, llama.cpp copies the experts for a batch of this many rows.
@@ -37,7 +40,7 @@ class OffloadCost(NamedTuple):
         """The cost of so many layers that each have this one."""
         return OffloadCost._make(layers * seconds for seconds in self)
 
-    def batch_s(self, rows: int) -> float:
+    def batch_s(self, rows: float) -> float:
         """What a batch takes beyond one row, by the quicker way."""
         return min((rows - 1) * self.row_s, max(self.read_s, rows * self.compute_s), self.copy_s) if rows else 0.0
 
@@ -52,3 +55,13 @@ class OffloadCost(NamedTuple):
         row_s = self.row_s if self.read_s >= self.copy_s else min(self.row_s, self.compute_s)
         rows = self.copy_s / row_s if row_s else math.inf
         return math.ceil(min(max(rows, USUAL_OFFLOAD_ROWS), LARGE_CHUNKS[0] + 1))
+
+
+def left_in_host(experts: Sequence[int], excess_bytes: int) -> tuple[int, int]:
+    """How many of a stage's first layers keep their `experts` in host memory, and the bytes of those experts.
+
+    With all its experts, the stage would take `excess_bytes` more than its GPU has.
+    """
+    sums = list(accumulate(experts, initial=0))
+    count = min(bisect_left(sums, excess_bytes), len(experts))
+    return count, sums[count]

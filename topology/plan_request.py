@@ -24,7 +24,7 @@ from topology.search.rings.objective import (
 from topology.search.rings.pareto import Archive
 from topology.search.site_search import MAX_WORK, SiteSearch
 from topology.snapshot import Snapshot
-from topology.typical_request import DEFAULT_REQUEST, TypicalRequest
+from topology.typical_request import DEFAULT_REQUEST, TypicalRequest, answer_depth
 from topology.weights.disks import Disks
 
 
@@ -118,7 +118,8 @@ class PlanRequest:
         network = build_network_model(
             self.snapshot, self.model, constraints, reserve=reserve, origin=self.origin, dtypes=dtypes
         )
-        return replace(network, typical=self.typical, trips=self.trips)
+        depth = answer_depth(self.typical, constraints.context or self.model.context)
+        return replace(network, typical=self.typical, trips=self.trips, answer_depth=depth)
 
     def network(self, constraints: Constraints, *, reserve: bool, dtypes: Mapping[str, str]) -> NetworkModel:
         """Build the network model like `look`, with experts offloaded to host memory if `host_experts` is set."""

@@ -97,6 +97,21 @@ class GpuGroup:
     bandwidth: float
     #: Whether the group can be a stage of a pipeline. Otherwise it takes whole models only.
     takes_stages: bool = False
+    #: Those two figures for groups of two GPUs, of three, and so on. Any larger group has the ones above.
+    smaller: tuple[tuple[float, float], ...] = ()
+
+    def all_reduce_s(self, gpus: int, size_bytes: float) -> float:
+        """Predict an all-reduce.
+
+        Args:
+            gpus: How many of the GPUs take part.
+            size_bytes: The size of the float32 rows that each of them has.
+
+        Returns:
+            The seconds that it takes.
+        """
+        sum_s, bandwidth = self.smaller[gpus - 2] if gpus - 2 < len(self.smaller) else (self.sum_s, self.bandwidth)
+        return sum_s + size_bytes / bandwidth
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,6 +238,9 @@ class Site:
     #: The bytes/s of an all-reduce between two of its workers that passes the host's memory, as all do but NCCL's and
     #: those of a `GpuGroup`. 0 if unknown: `local_bandwidth` then counts.
     host_sum_bandwidth: float = 0.0
+    #: Sites with the same text here run on the same devices of one machine, and so cannot work at the same time. It
+    #: may be empty.
+    hardware: str = ""
     #: The inventory that it has reported together with its devices' free memory. Documents leave it out.
     workers: tuple[Worker, ...] = field(default=(), repr=False)
 

@@ -60,6 +60,10 @@ from topology.search.rings.candidate import Candidate
 from topology.search.rings.objective import (
     DEFAULT,
     FEW_SITES,
+    NOISE,
+    OFFLOAD_GAIN,
+    SLOWER_TOKENS_GAIN,
+    TIGHT_GAIN,
     Ranked,
     best_of,
     goal_of,
@@ -69,6 +73,7 @@ from topology.search.rings.objective import (
 from topology.search.rings.pareto import Archive
 from topology.search.site_search import LISTED_SITES, MAX_WORK, SearchOutcome, SiteSearch
 from topology.snapshot import Snapshot
+from topology.typical_request import DEFAULT_REQUEST
 from topology.weights.rules import is_clearly_sooner, is_stopgap
 
 __all__ = ["PlanRequest", "Solution", "gain", "solve", "with_quickest_ring"]
@@ -106,7 +111,7 @@ def _is_as_good(free: Solution, rented: Solution, request: PlanRequest) -> bool:
 def _solve_no_slower_than_default(
     request: PlanRequest, thorough: bool, max_work: float, spent: list[float] | None
 ) -> tuple[Solution | None, SearchOutcome]:
-    """Search for a placement. Under the objective latency, its typical request is no slower than the default's."""
+    """Search for a placement. Under the objective latency, the default's plan limits its typical request."""
     if request.goal != "latency":
         return _solve_with_means(request, thorough, max_work, spent)
     by_default = replace(request, constraints=replace(request.constraints, objective=None, min_latency="medium"))
@@ -115,12 +120,14 @@ def _solve_no_slower_than_default(
         return _solve_with_means(request, thorough, max_work, spent)
     # The weights that a running job has in place are no reason for its limit.
     rings = [default_outcome.best] if request.previous and default_outcome.best else default.rings
-    limit_s = max(drafted_request_s(ring, default.search.model) for ring in rings) * (1 + 1e-9)
+    limit_s = max(_longest_request_s(ring, default) for ring in rings) * (1 + 1e-9)
     limited = replace(request, max_request_s=limit_s)
     best, outcome = _solve_with_means(limited, thorough, max_work, spent)
     if best is not None and has_all_of(best, default):
         takes_reserve = default.reserve and not best.reserve
-        if not takes_reserve or is_clearly_better(best, default, request):
+        # Rule 7 asks less of a plan that takes the reserve for experts, or to spare a CPU.
+        least_gain = OFFLOAD_GAIN if offloads(best) or has_cpu_work(default.stages) else TIGHT_GAIN
+        if not takes_reserve or is_clearly_better(best, default, request, least_gain):
             return best, outcome
     # No ring that the search has met is as quick, because the default's ring was arranged after its own search.
     known = default.search
@@ -128,6 +135,18 @@ def _solve_no_slower_than_default(
         known.network, replace(known.constraints, objective="latency"), like=known
     )
     return replace(default, search=search), default_outcome
+
+
+def _longest_request_s(ring: Candidate, default: Solution) -> float:
+    """Rule 6: how long a typical request may take under the objective latency, if the default would take this ring."""
+    model = default.search.model
+    ring_s = drafted_request_s(ring, model)
+    narrower = best_of((each for each in default.archive.best if len(each.sites) < len(ring.sites)), DEFAULT)
+    is_assumed = replace(default.search.network.typical, entries=()) == DEFAULT_REQUEST
+    if narrower is None or ring.token_s <= narrower.token_s * (1 if is_assumed else 1 + NOISE):
+        return ring_s
+    narrower_s = drafted_request_s(narrower, model)
+    return max(ring_s, narrower_s) if narrower_s < SLOWER_TOKENS_GAIN * ring_s else ring_s
 
 
 def _free_part(snapshot: Snapshot) -> Snapshot:

@@ -75,6 +75,5 @@ def _offload(snapshot: Snapshot, model: ModelSpec, shard: Shard, gpu: Node) -> O
     """What a shard's experts in host memory cost; None without any."""
     if not shard.host_experts or gpu.format is None:
         return None
-    site = next(site for site in snapshot.sites if site.name == shard.site)
     host = _node(snapshot, model, shard, shard.host)
-    return offload_cost(site, gpu, host, model, gpu.format).times(shard.host_experts)
+    return offload_cost(gpu, host, model, gpu.format).times(shard.host_bytes / gpu.format.expert_bytes)

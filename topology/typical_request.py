@@ -35,7 +35,7 @@ class TypicalRequest:
     Attributes:
         prompt_tokens: The tokens that are prefilled. Those that the prefix cache has do not count.
         answer_tokens: The tokens that are decoded.
-        cached_tokens: The tokens before the prompt that the prefix cache has. They take no time, but room.
+        cached_tokens: The tokens before the prompt that the prefix cache has. All later tokens attend to them.
         entries: Each site where requests enter, with its share of them. Without any they enter at the submitting site.
 
     Raises:
@@ -66,6 +66,11 @@ class TypicalRequest:
 
 
 DEFAULT_REQUEST: Final = TypicalRequest()
+
+
+def answer_depth(typical: TypicalRequest, longest: int) -> float:
+    """The positions before the middle of a request's answer; 0 if its text has more than the `longest` allowed."""
+    return typical.text_tokens - typical.answer_tokens / 2 if typical.text_tokens <= longest else 0.0
 
 
 def mean_request(samples: Iterable[RequestSample]) -> TypicalRequest:

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
+from hashlib import sha256
 from typing import Annotated, Any
 
 import trio
@@ -75,6 +76,8 @@ def capabilities(config: PeerConfig, devices: list[LocalDevice]) -> dict[str, An
     entry = {"region": config.region, "devices": entries, "relays": config.relay_mbps > 0}
     entry["relay_bandwidth"] = config.relay_mbps * 1e6 / 8
     entry["encodes"] = not config.emulate  # a busy machine's loopback would pass for a slow line
+    if hardware := "\n".join(sorted(local.hardware for local in devices if local.hardware)):
+        entry["hardware"] = sha256(hardware.encode()).hexdigest()[:16]
     if config.location is not None:
         entry["location"] = list(config.location)
     if config.price_per_hour:

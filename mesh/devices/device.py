@@ -32,6 +32,8 @@ class LocalDevice:
     #: These two are as in `mesh.devices.calibration.Speed`.
     is_assumed: bool = False
     host_sum_bandwidth: float = 0.0
+    #: Names the machine and its GPU or cores, if the device takes so much of them that two such would take turns.
+    hardware: str = ""
 
     def calibrated(self, now: LocalDevice) -> LocalDevice:
         """This device with the speeds of the newer measurement `now`.

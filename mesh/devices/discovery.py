@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Protocol
 
+from mesh.common.boot import boot_id
 from mesh.devices.calibration import Speed
 from mesh.devices.device import LocalDevice
 from mesh.devices.estimate import other_formats
@@ -14,8 +17,10 @@ from mesh.devices.groups import Candidate, MeasureGroup, with_groups
 from mesh.devices.memory import share_memory
 from mesh.devices.spec import DeviceSpec, named
 from mesh.devices.vendors import label_of
+from mesh.devices.vendors.cpu import usable_threads
 from mesh.devices.vendors.hardware import DeviceNotice, Hardware
 from mesh.errors import ConfigError, WorkerError
+from mesh.processes.cgroup import Cgroup
 from mesh.worker.backends.ggml.library import lacks_adapters
 from topology.model import GGML
 from topology.snapshot import Decoding, Device
@@ -103,9 +108,20 @@ def discover(
             model=found.model,
             notices=() if devices else tuple(dict.fromkeys(notices)),
             is_assumed=speed.is_assumed,
+            hardware=_hardware(spec, found, threads[spec]),
         )
         devices.append(Candidate(local, spec, found, speed))
     return with_groups(devices, measure_group) if measure_group else [each.local for each in devices]
+
+
+def _hardware(spec: DeviceSpec, found: Hardware, threads: int) -> str:
+    """See `LocalDevice.hardware`. The user answers for a stated speed, and an emulated GPU stands for a real one."""
+    if spec.bandwidth is not None or found.software or not boot_id():
+        return ""
+    if found.kind != "cpu":
+        return f"{boot_id().hex()} {found.pci_id or label_of(found.kind, found.index)}"
+    cores = sorted(os.sched_getaffinity(0)) if sys.platform == "linux" else []
+    return f"{boot_id().hex()} {cores}" if 2 * threads > usable_threads(Cgroup()) else ""
 
 
 def _matching(spec: DeviceSpec, hardware: Sequence[Hardware], notices: Sequence[DeviceNotice]) -> Hardware:

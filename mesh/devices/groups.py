@@ -10,12 +10,14 @@ from mesh.devices.calibration import Speed
 from mesh.devices.device import LocalDevice
 from mesh.devices.spec import DeviceSpec
 from mesh.devices.vendors.hardware import DeviceNotice, Hardware
+from topology.hardware.groups import WAITED_ROUND, in_rounds
 from topology.model import GGML, MAX_GROUP
 from topology.snapshot import GpuGroup
 from topology.units import format_bytes
 
-#: A group's all-reduce until it is measured: through host memory, with a wait for each GPU.
-ASSUMED_SUM_S, ASSUMED_BANDWIDTH = 100e-6, 2e9
+#: The seconds and the bytes/s of a round of CUDA's or ROCm's all-reduce until it is measured, on a narrow link.
+ASSUMED_ROUND: Final = (100e-6, 2e9)
+_WAITING_BACKENDS: Final = ("Vulkan", "SYCL")
 #: The subject of the notice that a group would sum faster with NCCL.
 NCCL: Final = "NCCL"
 #: Gives the speed of the first of some like GPUs, with their group's `all_reduce` or `no_group` if either is known.
@@ -34,8 +36,8 @@ class Candidate(NamedTuple):
 def with_groups(candidates: Sequence[Candidate], measure: MeasureGroup) -> list[LocalDevice]:
     """The devices, each with its group if it has like ones beside it. A group's notices go to its first GPU.
 
-    A group that is still to be measured makes its GPUs `preliminary`. Emulated GPUs, and those whose speed the user
-    has stated, keep the assumed figures.
+    Each size of group is measured, because llama.cpp sums in another way for some. A group that is still to be measured
+    makes its GPUs `preliminary`. Emulated GPUs, and those whose speed the user has stated, keep the assumed figures.
     """
     devices = {each.spec: each.local for each in candidates}
     for name, members in _like_gpus(candidates).items():
@@ -48,10 +50,14 @@ def with_groups(candidates: Sequence[Candidate], measure: MeasureGroup) -> list[
         if speed.no_group:
             notices.append(DeviceNotice(what, f"they form no GPU group: {speed.no_group}", "each gets its own worker"))
         else:
-            figures = speed.all_reduce or (ASSUMED_SUM_S, ASSUMED_BANDWIDTH)
-            group = GpuGroup(name, *figures, takes_stages=first.found.grouping.takes_stages)
+            fewer = [first.speed if is_assumed else measure(gpus[:count], first.speed) for count in range(2, len(gpus))]
+            *smaller, largest = (
+                each.all_reduce or _assumed(first.found, count) for count, each in enumerate([*fewer, speed], 2)
+            )
+            group = GpuGroup(name, *largest, first.found.grouping.takes_stages, tuple(smaller))
+            is_known = is_assumed or all(each.all_reduce or each.no_group for each in (*fewer, speed))
             for each in members:
-                preliminary = each.local.device.preliminary or not (is_assumed or speed.all_reduce)
+                preliminary = each.local.device.preliminary or not is_known
                 device = replace(each.local.device, group=group, preliminary=preliminary)
                 devices[each.spec] = replace(each.local, device=device)
         if first.found.grouping.lacks_nccl and len(members) > 2:
@@ -60,6 +66,11 @@ def with_groups(candidates: Sequence[Candidate], measure: MeasureGroup) -> list[
             notices.append(DeviceNotice(NCCL, found, advice))
         devices[first.spec] = replace(devices[first.spec], notices=(*first.local.notices, *notices))
     return list(devices.values())
+
+
+def _assumed(gpu: Hardware, count: int) -> tuple[float, float]:
+    waits = gpu.ggml_device.startswith(_WAITING_BACKENDS) and not gpu.software
+    return in_rounds(count, *(WAITED_ROUND if waits else ASSUMED_ROUND))
 
 
 def _like_gpus(candidates: Sequence[Candidate]) -> dict[str, list[Candidate]]:

@@ -189,6 +189,7 @@ class RemoteNode:
                 ),
                 local_rtt_s=max(rtt_s, local.local_rtt_s or 0.0),
                 host_sum_bandwidth=0.0,  # it holds only inside the node
+                hardware="",  # the node was given to this site alone
             )
             for local in found
         ]

@@ -4,7 +4,10 @@ from typing import Any
 
 import pytest
 
+from mesh.app.members import capabilities
 from mesh.common.codec import decode_json, encode_json
+from mesh.config import PeerConfig
+from mesh.daemon.network.site_entries import read_site
 from mesh.devices.calibration import Speed
 from mesh.devices.device import LocalDevice
 from mesh.devices.discovery import discover
@@ -114,3 +117,16 @@ def test_what_is_not_there_is_refused(texts: list[str], said: str) -> None:
 def test_a_device_survives_json() -> None:
     (local,) = _discover("cpu")
     assert decode_json(encode_json(local), LocalDevice) == local
+
+
+def test_two_peers_say_that_they_run_on_the_same_hardware_only_if_they_would_take_turns(monkeypatch) -> None:
+    def hardware(*texts: str) -> str:
+        entry = capabilities(PeerConfig(site="a"), _discover(*texts, torch=fake_torch(cuda=2)))
+        return read_site("a", entry, {}, None).hardware
+
+    monkeypatch.setattr("mesh.devices.discovery.usable_threads", lambda cgroup: 4)
+    all_cores, first, second = hardware("cpu,threads=4"), hardware("cuda:0"), hardware("cuda:1")
+    assert all_cores == hardware("cpu,threads=3") and len({"", all_cores, first, second}) == 4
+    assert hardware("cpu,threads=2") == hardware("cpu,threads=4,flops=1e11,bandwidth=1e10") == ""
+    monkeypatch.setattr("mesh.devices.discovery.boot_id", lambda: b"another machine")
+    assert hardware("cuda:0") != first

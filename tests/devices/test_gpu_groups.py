@@ -9,7 +9,7 @@ import pytest
 from mesh.devices import __main__ as discovery
 from mesh.devices import ggml, ggml_process, local
 from mesh.devices.calibration import Speed
-from mesh.devices.groups import ASSUMED_BANDWIDTH, ASSUMED_SUM_S, NCCL
+from mesh.devices.groups import ASSUMED_ROUND, NCCL
 from mesh.devices.matching import merged
 from mesh.protocol.grouping import Grouping
 from mesh.worker.backends.ggml import group, inventory
@@ -67,10 +67,23 @@ def test_a_group_is_assumed_then_timed_once_and_not_at_all_if_the_site_wants_non
     timed = []
     monkeypatch.setattr(discovery, "group_sums", lambda gpus: timed.append(gpus) or (2e-5, 9e9))
     assert figures(thorough=True, groups=False) == {(None, False)}
-    assert figures() == {((ASSUMED_SUM_S, ASSUMED_BANDWIDTH), True)} and not timed
+    assert figures() == {(ASSUMED_ROUND, True)} and not timed
     assert figures(thorough=True) == figures() == figures(thorough=True) == {((2e-5, 9e9), False)}
     assert timed == [["CUDA0", "CUDA1"]]
     assert figures(groups=False) == {(None, False)}
+
+
+def test_each_size_of_group_is_timed_and_priced_by_its_own_sums(site, monkeypatch):
+    monkeypatch.setattr(
+        discovery, "group_sums", lambda gpus: {2: (2e-5, 9e9), 3: (3e-4, 1e9), 4: (2e-4, 2e9)}[len(gpus)]
+    )
+    (device, *_), _ = site(*map(card, range(4)), thorough=True)
+    assert [device.group.all_reduce_s(gpus, 0) for gpus in (2, 3, 4)] == [2e-5, 3e-4, 2e-4] and not device.preliminary
+
+
+def test_a_group_that_sums_through_its_host_is_assumed_to_be_slow_until_it_is_timed(site):
+    cuda, vulkan = (site(card(0, backend=name), card(1, backend=name))[0][0].group for name in ("CUDA", "Vulkan"))
+    assert vulkan.sum_s > 5 * cuda.sum_s
 
 
 @pytest.mark.parametrize(

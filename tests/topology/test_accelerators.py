@@ -213,7 +213,8 @@ def test_the_kv_cache_is_quantised_only_where_that_keeps_the_model_on_the_gpu():
 def test_a_quantised_kv_cache_takes_34_bytes_for_32_elements():
     snapshot = joined(desktop("a"))
     wide, narrow = (partition(snapshot, QWEN_8B, {"kv_cache": each}).shards[0] for each in ("float16", "q8_0"))
-    assert wide.memory_bytes - narrow.memory_bytes == pytest.approx(36 * 2048 * 2048 * (2 - Q8_0), rel=1e-4)
+    saved_bytes = 2048 * 2048 * (36 * (2 - Q8_0) - 2)  # less the GPU's float16 copy of one layer
+    assert wide.memory_bytes - narrow.memory_bytes == pytest.approx(saved_bytes, rel=1e-4)
     with pytest.raises(ConstraintError, match="cannot be in q8_0"):
         partition(snapshot, GPT_OSS_120B, {"kv_cache": "q8_0"})
     with pytest.raises(ConstraintError, match=r"no device has a llama\.cpp for that"):

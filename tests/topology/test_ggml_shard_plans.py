@@ -97,7 +97,7 @@ def test_shards_that_slow_prompts_down_are_taken_only_if_a_typical_request_gains
     chat = planned(snapshot)
     assert widths(chat) == [2]
     summaries = partition(snapshot, chat.model, {"min_latency": "low"}, typical=TypicalRequest(2000, 20))
-    assert widths(summaries) == [1]
+    assert widths(summaries) == [1, 1], "two stages prefill at the same time"
     assert summaries.predicted.first_token_ms < chat.predicted.first_token_ms
     assert "a prompt would take" in str(summaries.why)
 

@@ -7,8 +7,8 @@ import pytest
 from mesh.cli.tables import show_layout
 from mesh.protocol.assignment import assignments
 from mesh.scenarios.models import find_model
-from topology import Plan, Snapshot, partition
-from topology.cache_size import with_defaults
+from topology import NoFeasiblePlan, Plan, Snapshot, partition
+from topology.cache_size import CacheSize, resized, with_defaults
 from topology.files.cluster import cluster_document, read_cluster
 from topology.model import DraftHeadSpec
 from topology.step_cost import stage_cost
@@ -26,6 +26,18 @@ def mesh(*machines, **site):
 def changed(snapshot, change):
     sites = (replace(site, devices=tuple(map(change, site.devices))) for site in snapshot.sites)
     return replace(snapshot, sites=tuple(sites))
+
+
+def with_nccl(snapshot):
+    """Any number of GPUs sum as fast as two."""
+
+    def change(device):
+        if not (device.group and device.group.smaller):
+            return device
+        sum_s, bandwidth = device.group.smaller[0]
+        return replace(device, group=replace(device.group, sum_s=sum_s, bandwidth=bandwidth, smaller=()))
+
+    return changed(snapshot, change)
 
 
 def groups(plan):
@@ -56,12 +68,58 @@ def test_four_like_gpus_are_shards_to_users_and_one_worker_to_peers():
     ],
 )
 def test_a_group_in_a_file_is_as_fast_as_llama_cpp_was_measured(gpus, model, cached, decoding, prefill):
-    snapshot = mesh([gpus])
+    snapshot = with_nccl(mesh([gpus]))  # as llama.cpp's own builds for Linux have it
     plan = partition(snapshot, find_model(model), {"context": max(cached, 2048)})
     cost = stage_cost(snapshot, plan.model, plan.stages[0])
     assert len(plan.stages) == 1 and plan.stages[0].is_group
     rate = 1 / sum(cost.step([(1, cached)], 1)) if decoding else 512 / sum(cost.step([(512, cached)], 1))
     assert rate == pytest.approx(decoding or prefill, rel=0.1)
+
+
+def step_s(snapshot, model, asked, tokens):
+    plan = partition(snapshot, find_model(model), asked)
+    return sum(sum(stage_cost(snapshot, plan.model, stage).step([(tokens, 0)], 1)) for stage in plan.stages)
+
+
+def test_cards_without_an_all_reduce_of_their_own_sum_as_slowly_as_llama_cpp_s_fallback_was_measured():
+    def before_volta(device):
+        (old, _) = mesh([{"type": "P40", "count": 2}], interconnect="PCIe 5").sites[0].devices
+        return replace(device, group=old.group)
+
+    snapshot = changed(mesh(["2 x RTX 5090"]), before_volta)
+    assert 512 / step_s(snapshot, "llama-3.3-70b:Q4_K_M", {"shards": 2}, 512) == pytest.approx(1109, rel=0.1)
+
+
+def test_only_two_cards_get_the_fastest_sums_and_three_are_no_quicker_than_four():
+    group = mesh(["8 x RTX 3090"]).sites[0].devices[0].group
+    two, three, four, eight = (group.all_reduce_s(gpus, 32768) for gpus in (2, 3, 4, 8))
+    assert 2 * two < four < three == eight
+    assert mesh(["2 x RTX 3090"]).sites[0].devices[0].group.all_reduce_s(2, 32768) == two
+
+
+@pytest.mark.parametrize("gpus", ["2 x Arc B580", "2 x RX 7900 XTX Vulkan"])
+def test_gpus_that_sum_through_their_host_are_no_faster_as_a_group_and_get_none(gpus):
+    snapshot, model = mesh([gpus]), "qwen3-14b:Q4_K_M"
+    grouped_s, piped_s = (step_s(snapshot, model, {key: 2}, 1) for key in ("shards", "stages"))
+    assert piped_s < grouped_s / 2
+    assert not groups(partition(snapshot, find_model(model), {"min_latency": "low"}))
+
+
+def test_each_gpu_of_a_group_reserves_the_scratch_memory_of_the_whole_quantised_cache():
+    model, snapshot = find_model("llama-3.1-8b:Q4_K_M"), mesh(["2 x H100"])
+    short, long = (
+        partition(snapshot, model, {"shards": 2, "kv_cache": "q8_0", "context": context}) for context in (2048, 131072)
+    )
+    positions = 131072 - 2048
+    scratch = long.shards[1].memory_bytes - short.shards[1].memory_bytes - 32 * positions * 2048 * 34 / 32 / 2
+    assert scratch / positions == pytest.approx((2572 - 652) * 2**20 / (524288 - 131072), rel=0.01), "as measured"
+    assert resized(short, CacheSize(131072, 1)).memory_bytes == pytest.approx(long.memory_bytes, rel=1e-5)
+
+
+def test_a_context_whose_scratch_memory_would_not_fit_a_group_gets_no_group():
+    asked = {"context": 262144, "concurrency": 2, "shards": 2}
+    with pytest.raises(NoFeasiblePlan):
+        partition(mesh(["2 x RTX 3090"]), find_model("qwen3.5:27b:Q8_0"), asked)
 
 
 def test_the_index_and_the_printed_layout_tell_a_group_from_the_same_shards_in_two_workers(capsys):
@@ -81,7 +139,7 @@ def test_a_site_s_key_turns_off_the_groups_that_a_saved_file_states():
 
 
 def test_a_group_leaves_the_faster_odd_gpu_and_the_cpu_of_its_machine_out():
-    snapshot = mesh(["RTX 5080", "4 x RTX 3090", "Ryzen 9 7950X 128 GB"])
+    snapshot = with_nccl(mesh(["RTX 5080", "4 x RTX 3090", "Ryzen 9 7950X 128 GB"]))
     for strategy in ("auto", "tensor_parallelism"):
         assert groups(partition(snapshot, LARGE, strategy=strategy)) == [["gpu1", "gpu2", "gpu3", "gpu4"]]
 

@@ -148,4 +148,5 @@ def test_a_running_job_keeps_its_windows_and_they_do_not_grow_with_its_context()
     short = partition(box("RTX 4090", 1), GEMMA, LONG)
     assert partition(box("H100", 1), short.model, LONG, previous=short).model.windows == short.model.windows
     longer = resized(short, CacheSize(65536, 1))
-    assert longer.shards[0].spare_bytes == 10 * 32768 * 2 * 16 * 128 * 2  # the layers that attend to the whole text
+    # The layers that attend to the whole text, and their mask.
+    assert longer.shards[0].spare_bytes == 32768 * (10 * 2 * 16 * 128 + 512) * 2

@@ -75,6 +75,7 @@ class RowCost(NamedTuple):
     position_s: float
     score_s: float
     experts_s: float
+    offload: OffloadCost | None
 
     def further_s(self, model: ModelSpec, rows: float, positions: float) -> tuple[float, float]:
         """The seconds that a layer, and the LM head, take longer to decode so many `rows` than one.
@@ -82,7 +83,8 @@ class RowCost(NamedTuple):
         Each further row has `positions` in its KV cache.
         """
         row_s = sum(self.next_row) + self.position_s * attended(model, positions)
-        return (rows - 1) * row_s + self.experts_s * reached_share(model, rows), (rows - 1) * sum(self.next_logits)
+        experts_s = self.experts_s * reached_share(model, rows) + (self.offload.batch_s(rows) if self.offload else 0.0)
+        return (rows - 1) * row_s + experts_s, (rows - 1) * sum(self.next_logits)
 
 
 def row_cost(model: ModelSpec, context: int, stage: Fit, bandwidth: float) -> RowCost:
@@ -95,16 +97,17 @@ def row_cost(model: ModelSpec, context: int, stage: Fit, bandwidth: float) -> Ro
         if node.format is None:
             positions_s.append(kv_bytes(model, width(stage.kv_heads[rank]), 1) / node.speed)
         else:
-            positions_s.append(cache_read_s(model, node.format, node, context=2) * heads / model.heads)
+            positions_s.append(cache_read_s(model, node.format, node, positions=1) * heads / model.heads)
         scores_s.append(score_s(model, node) * heads / model.heads)
         experts_s.append(other_experts_s(model, node) * columns / model.intermediate)
         logits_s.append(2 * width(stage.vocabulary[rank]) * model.hidden / node.flops)
     further = max(tokens - 1, 1)
-    first_row_s = stage.layer_s - max(positions_s) * (attended(model, context / 2) - attended(model, tokens / 2))
+    first_row_s = stage.layer_s - max(positions_s) * (attended(model, stage.positions) - attended(model, tokens / 2))
     rows_s = (
         stage.prefill_layer_s - first_row_s - (further * max(scores_s) - max(positions_s)) * attended(model, tokens / 2)
     )
-    rows_s -= max(experts_s) * reached_share(model, tokens)
+    offload = stage.offload and stage.offload.cost
+    rows_s -= max(experts_s) * reached_share(model, tokens) + (offload.batch_s(tokens) if offload else 0.0)
     rows_network_s = stage.prefill_layer_network_s - stage.layer_network_s
     gathered_rows = model.vocab - (width(stage.vocabulary[0]) if stage.sharding else 0)
     gather_s = (
@@ -116,4 +119,5 @@ def row_cost(model: ModelSpec, context: int, stage: Fit, bandwidth: float) -> Ro
         position_s=max(positions_s),
         score_s=max(scores_s),
         experts_s=max(experts_s),
+        offload=offload,
     )

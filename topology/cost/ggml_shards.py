@@ -18,7 +18,7 @@ from topology.cost.layer_room import Place
 from topology.cost.shares import largest_remainder, ranges
 from topology.cost.stage_split import StageDemand, share
 from topology.cost.weights import attention_bytes, mlp_bytes, mlp_read_bytes
-from topology.model import VOCABULARY_UNIT, Format, Fractions, ModelSpec, Sharding
+from topology.model import VOCABULARY_UNIT, WHOLE, Format, Fractions, ModelSpec, Sharding
 from topology.network.nodes import Node
 
 #: The least part of the MLP that a token is taken to read. `ModelSpec.active` counts weights, not quantised bytes.
@@ -47,6 +47,8 @@ class ShardedStage:
     nodes: Sequence[Node]
     context: int
     requests: int
+    #: The cached positions that a token reads.
+    positions: float
     first: bool
     last: bool
     #: See `Place.start`.
@@ -94,14 +96,27 @@ class ShardedStage:
         """A shard's bytes besides its layers."""
         is_whole = self.first and self.last
         margin = whole_stage.margin_bytes(self.model, self.form, self.context, self.requests, is_whole=is_whole)
-        return margin + whole_stage.fixed_bytes(
+        # Each GPU of a group reserves the scratch memory of the unsplit cache.
+        scratch = whole_stage.scratch_bytes(
             self.model,
             self.form,
-            first=self.first,
-            last=self.last,
-            tokens=self.context * self.requests * self.is_group,
-            part=part,
-            rank0=rank == 0,
+            self.nodes[rank].kind,
+            self.context * self.requests,
+            last=self.last and self.is_group,
+            part=WHOLE if self.is_group else part,
+        )
+        return (
+            margin
+            + scratch
+            + whole_stage.fixed_bytes(
+                self.model,
+                self.form,
+                first=self.first,
+                last=self.last,
+                tokens=self.context * self.requests * self.is_group,
+                part=part,
+                rank0=rank == 0,
+            )
         )
 
     def layer_s(self, parts: Sequence[Fractions], *, prefill: bool = False) -> float:
@@ -124,7 +139,7 @@ class ShardedStage:
             whole_s, cache_s = whole_prefill_s(model, node, self.context), 0.0
         else:
             whole_s = model.read_bytes / node.speed
-            cache_s = cache_read_s(model, form, node, self.context)
+            cache_s = cache_read_s(model, form, node, self.positions)
         attention = max(sharding.attention_bytes, 1)
         byte_s = whole_s / (attention + mlp + rest)
         return LayerTimes(attention * byte_s + cache_s, mlp * byte_s, rest * byte_s + routing_s(model, node))
@@ -148,6 +163,7 @@ class ShardedStage:
         ]
         times = [self._times(node, prefill=policy == "prefill") for node in nodes]
         row = least._replace(vocabulary=VOCABULARY_UNIT / self.model.vocab)
+        scratch_bytes = self.fixed_bytes(least._replace(attention=1.0), 0) - fixed[0]
         return StageDemand(
             layers=layers,
             groups=groups,
@@ -158,7 +174,7 @@ class ShardedStage:
             # A token looks up a single row of the embedding, so its rows may go wherever there is memory.
             row_s=[node.row_s * VOCABULARY_UNIT / (1 if self.last else self.model.vocab) for node in nodes],
             room=room,
-            group_bytes=(with_attention - unsplit) / groups,
+            group_bytes=(with_attention - unsplit + scratch_bytes) / groups,
             column_bytes=max(with_mlp - unsplit, layers) / columns,
             row_bytes=[self.fixed_bytes(row, rank) - size for rank, size in enumerate(fixed)],
         )
@@ -177,8 +193,8 @@ def whole_prefill_s(model: ModelSpec, node: Node, context: int) -> float:
     return attention_s + mlp * max(byte_s, 1 / node.speed) + other_experts_s(model, node) * reached_share(model, tokens)
 
 
-def cache_read_s(model: ModelSpec, form: Format, node: Node, context: int) -> float:
-    """The seconds that one device takes to read a whole layer's KV cache, when half of the `context` is filled."""
+def cache_read_s(model: ModelSpec, form: Format, node: Node, positions: float) -> float:
+    """The seconds that one device takes to read a whole layer's KV cache of so many `positions`."""
     bandwidth = node.speed * form.layer_bytes / model.layer_bytes  # of real bytes
-    read_bytes = whole_stage.position_bytes(model, form) * attended(model, context / 2)
+    read_bytes = whole_stage.position_bytes(model, form) * attended(model, positions)
     return read_bytes * kernels_of(node).cache_cost / bandwidth

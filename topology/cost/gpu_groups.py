@@ -45,4 +45,4 @@ def forms_group(nodes: Sequence[Node], *, is_whole: bool = True) -> bool:
 def sums_s(model: ModelSpec, nodes: Sequence[Node], tokens: int = 1) -> float:
     """The seconds that a group's all-reduces take in one layer, for a batch of `tokens`."""
     size_bytes = tokens * model.hidden * DTYPE_BYTES["float32"]
-    return SUMS_PER_LAYER * max(node.group.sum_s + size_bytes / node.group.bandwidth for node in nodes if node.group)
+    return SUMS_PER_LAYER * max(node.group.all_reduce_s(len(nodes), size_bytes) for node in nodes if node.group)

@@ -21,9 +21,9 @@ def overlap_s(
 
     The slowest of them works on every chunk in turn, and each of the others adds the time of one chunk. `computing_s`
     is the slowest device's time, by which the scheduler sizes chunks (`mesh.worker.ring.scheduling.chunks`).
-    `shared_s` is the time at a relay that several of the links share. `chunk_share` is the part of a device's time
-    that every chunk takes again, for reading the weights. The larger it is, the fewer chunks pay. A long prompt
-    takes the ring's large chunks of `prefill_rows`, if it has any.
+    `shared_s` is the longest time of what several of them share: a relay, or a CPU with a GPU's experts. `chunk_share`
+    is the part of a device's time that every chunk takes again, for reading the weights. The larger it is, the fewer
+    chunks pay. A long prompt takes the ring's large chunks of `prefill_rows`, if it has any.
     """
     rows = prefill_rows if prefill_rows and tokens > PREFILL_CHUNK else PIPELINED_CHUNK
     chunks = max(1.0, min(tokens / rows, computing_s / PIPELINED_CHUNK_S))

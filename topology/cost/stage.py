@@ -8,7 +8,8 @@ There are two maxima because every shard waits for the slowest at the all-reduce
 group too many cannot make up for it with fewer MLP columns. `speed` is the roofline at a batch of one, min(memory
 bandwidth, FLOP/s * bytes of a weight / 2). An all-reduce is a one-shot exchange: the slowest one-way latency in the
 group, plus n-1 vectors through the narrowest path. The KV cache is read at half of the planned context, its mean while
-it fills. Prefill uses the same roofline, for `PREFILL_TOKENS` tokens.
+it fills, or as far as the typical answer lies if that is farther. Prefill uses the same roofline, for `PREFILL_TOKENS`
+tokens.
 
 Shards of llama.cpp (`topology.cost.ggml_shards`) sum in float32, and have one all-reduce a layer if they replicate
 attention. A GPU group (`topology.cost.gpu_groups`) has even shares, and sums at its own speed.
@@ -23,7 +24,6 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Final
 
-from topology.cost import whole_stage
 from topology.cost.computing import PREFILL_TOKENS, overhead_s, prefill_s, sampling_s, sums_with_nccl
 from topology.cost.ggml_shards import ShardedStage, cache_read_s, whole_prefill_s
 from topology.cost.gpu_groups import forms_group, sums_s
@@ -42,9 +42,11 @@ from topology.cost.weights import (
     mlp_read_bytes,
     rescaled,
 )
+from topology.cost.whole_memory import WholeMemory, scaled_room, whole_memory
 from topology.errors import TopologyError
 from topology.model import DTYPE_BYTES, LOGIT_BYTES, Format, Fractions, ModelSpec, Sharding
 from topology.network.network_model import NetworkModel, Node, Path
+from topology.network.nodes import Offload
 
 #: Bytes that the last stage sends to the first: a token id, not a hidden state. Measured with framing and encryption,
 #: in a ring of three stages (`make bench`).
@@ -101,12 +103,16 @@ class Fit:
     #: Like `layer_s`, for a prefill of `PREFILL_TOKENS` tokens.
     prefill_layer_s: float
     prefill_layer_network_s: float
+    #: The cached positions that `layer_s` reads.
+    positions: float
     #: The part of `prefill_layer_s` that each chunk of a prompt takes again (`topology.cost.prefill`).
     chunk_share: float = 0.0
     #: Whether the layers are alike, so that `capacity` of them fit from any start.
     is_even: bool = True
     #: Whether the devices are a GPU group (`topology.cost.gpu_groups`).
     is_group: bool = False
+    #: Set if the stage's GPU keeps experts in host memory. The times include what that costs.
+    offload: Offload | None = None
 
     @property
     def group_size(self) -> int:
@@ -168,14 +174,16 @@ def fit(
     one) fit. A llama.cpp device can be grouped only with others of its format, and a JAX device with none. Memory
     includes `requests` KV caches of `context` tokens. Shards of llama.cpp that are `running` keep their ranges of
     KV heads, columns and vocabulary, and are a GPU group only if the stage `runs_as_group`. `start` is the stage's
-    first layer, if that is known.
+    first layer, if that is known. A GPU keeps as few experts in host memory as `layers` need; without `layers`, as many
+    as it may.
     """
     nodes = tuple(sorted(group, key=lambda node: (-node.usable_bytes, node.rank))) if policy == "roomy" else group
     count = len(nodes)
     place = Place(first, last, start)
+    positions = max(context / 2, network.answer_depth)
     form = next((node.format for node in nodes if node.format is not None), None)
     if form is not None and (sharding := _sharding(nodes)) is not None:
-        stage = ShardedStage(model, form, sharding, beside(nodes), context, requests, *place)
+        stage = ShardedStage(model, form, sharding, beside(nodes), context, requests, positions, *place)
         has_taps = model.head is not None and bool(model.head.taps)
         may_group = (runs_as_group or not running) and forms_group(nodes, is_whole=first and last and not has_taps)
         grouped = _grouped(stage, nodes, policy, layers) if may_group else None
@@ -185,7 +193,8 @@ def fit(
         sharded = _sharded(network, stage, nodes, policy, layers, running=running)
         return max(filter(None, (grouped, sharded)), key=lambda each: each.capacity, default=None)
     if form is not None:
-        whole = _whole(model, form, context, nodes[0], policy, place=place, requests=requests)
+        memory = whole_memory(model, form, nodes[0], place, context=context, requests=requests, layers=layers)
+        whole = _whole(model, form, context, nodes[0], policy, place=place, memory=memory, positions=positions)
         return whole if count == 1 and whole.capacity >= max(layers, 1) else None
     worst = collective_path(network, nodes)
     if count > model.heads or count > model.intermediate or not worst.reachable or shares_memory(nodes):
@@ -197,10 +206,11 @@ def fit(
             node,
             site="away" if node.launch_s and node.site != nodes[0].site else "",
             name=f"{node.usable_bytes} {node.speed}",
+            hardware="",
         )
         for node in beside(nodes)
     )
-    found = _computed(model, context, alike, policy, place=place, requests=requests, layers=layers)
+    found = _computed(model, context, alike, policy, place=place, requests=requests, layers=layers, positions=positions)
     return None if found is None else _with_collectives(found, model, context, nodes, worst, last=last)
 
 
@@ -227,7 +237,15 @@ def placed(
     else:
         shares = tuple(zip(*ranges, strict=True))
         cost = _computed(
-            model, context, beside(nodes), "speed", place=Place(first, last), requests=1, layers=0, given=shares
+            model,
+            context,
+            beside(nodes),
+            "speed",
+            place=Place(first, last),
+            requests=1,
+            layers=0,
+            positions=context / 2,
+            given=shares,
         )
         cost = cost and _with_collectives(cost, model, context, nodes, collective_path(network, nodes), last=last)
     if cost is None:
@@ -275,6 +293,7 @@ def _computed(
     place: Place,
     requests: int,
     layers: int,
+    positions: float,
     given: tuple[tuple[tuple[int, int], ...], ...] = (),
 ) -> Fit | None:
     """Compute the part of a stage's cost (`fit`) that does not depend on network links.
@@ -312,7 +331,7 @@ def _computed(
     if capacity < max(layers, 1):
         return None
     ranks = range(len(busy))
-    cached = [kv_bytes(model, width(g), context) / 2 for g in kv_heads]
+    cached = [kv_bytes(model, width(g), context) * (positions / context) for g in kv_heads]
     read = [attention_bytes(model, width(g), width(q)) for g, q in zip(kv_heads, heads, strict=True)]
     attention_s = max((read[i] + cached[i]) / busy[i].speed for i in ranks)
     mlp_s = max(mlp_read_bytes(model, width(columns[i])) / busy[i].speed for i in ranks)
@@ -338,30 +357,27 @@ def _computed(
         + max(prefill_s(model, busy[i], width(kv_heads[i]), 0, tokens, heads=width(heads[i])) for i in ranks)
         + max(prefill_s(model, busy[i], 0, width(columns[i]), tokens) for i in ranks),
         prefill_layer_network_s=0.0,
+        positions=positions,
     )
 
 
 def _whole(
-    model: ModelSpec, form: Format, context: int, node: Node, policy: str, *, place: Place, requests: int
+    model: ModelSpec,
+    form: Format,
+    context: int,
+    node: Node,
+    policy: str,
+    *,
+    place: Place,
+    memory: WholeMemory,
+    positions: float,
 ) -> Fit:
     """Compute the cost of an unsharded stage that llama.cpp or JAX runs on one device."""
-    first, last, _ = place
-    layer_bytes = whole_stage.memory_by_layer(model, form, context, requests)
-    fixed_bytes = whole_stage.fixed_bytes(model, form, first=first, last=last, tokens=context * requests)
-    fixed_bytes += whole_stage.margin_bytes(model, form, context, requests, is_whole=first and last)
-    fixed_bytes -= node.host_table_bytes if first else 0
-    if node.offload is not None:
-        fixed_bytes += whole_stage.offload_bytes(form, first=first)
-        fixed_bytes += whole_stage.large_chunk_bytes(model, form, node.offload.prefill_rows, context * requests)
-    fixed = math.ceil(fixed_bytes / node.scale)
-    rooms = [_scaled_room(node, fixed, layer_bytes)]
-    if node.offload is not None:  # everything except the experts stays on the GPU
-        experts = whole_stage.experts_by_layer(form, model.layers)
-        on_gpu = [size + math.ceil(node.scale) - routed for size, routed in zip(layer_bytes, experts, strict=True)]
-        rooms.append(LayerRoom.of(node.offload.own_bytes - node.real_bytes(fixed), on_gpu))
-    fixed_s = overhead_s((node,)) + routing_s(model, node)
+    last = place.last
+    fixed, rooms, offload = memory
+    fixed_s = overhead_s((node,)) + routing_s(model, node) + (offload.cost.row_s if offload else 0.0)
     prompt_s = fixed_s + whole_prefill_s(model, node, context)
-    prompt_s += node.offload.cost.batch_s(min(PREFILL_TOKENS, context)) if node.offload else 0.0
+    prompt_s += offload.cost.batch_s(min(PREFILL_TOKENS, context)) if offload else 0.0
     return Fit(
         nodes=(node,),
         policy=policy,
@@ -369,28 +385,20 @@ def _whole(
         kv_heads=((0, model.kv_heads),),
         columns=((0, model.intermediate),),
         vocabulary=((0, model.vocab if last else 0),),
-        rooms=tuple(rooms),
+        rooms=rooms,
         is_even=all(room.is_even for room in rooms),
         fixed_bytes=(fixed,),
         capacity=min(room.capacity(place) for room in rooms),
-        layer_s=fixed_s + model.read_bytes / node.speed + cache_read_s(model, form, node, context),
+        layer_s=fixed_s + model.read_bytes / node.speed + cache_read_s(model, form, node, positions),
         layer_network_s=0.0,
         head_s=model.vocab * node.row_s + sampling_s(model, node) if last else 0.0,
         head_network_s=0.0,
         prefill_layer_s=prompt_s,
         prefill_layer_network_s=0.0,
+        positions=positions,
         chunk_share=min(chunk_s(model, node) / prompt_s, 1.0),
+        offload=offload,
     )
-
-
-def _scaled_room(node: Node, fixed: int, layer_bytes: tuple[int, ...]) -> LayerRoom:
-    """The room of a device of llama.cpp or JAX. `layer_bytes` are real bytes, and `fixed` is in those of the node."""
-    return _scaled_layers(layer_bytes, node.scale)._replace(free_bytes=node.usable_bytes - fixed)
-
-
-@lru_cache(maxsize=1024)
-def _scaled_layers(layer_bytes: tuple[int, ...], scale: float) -> LayerRoom:
-    return LayerRoom.of(0, [math.ceil(size / scale) for size in layer_bytes])
 
 
 def _sharding(nodes: Sequence[Node]) -> Sharding | None:
@@ -455,7 +463,7 @@ def _without_sums(  # noqa: PLR0917 - the two callers differ in each
     kv_heads, columns, vocabulary = split
     parts = [stage.sharding.fractions(spans, model.vocab) for spans in zip(*split, strict=True)]
     fixed = tuple(math.ceil(stage.fixed_bytes(part, rank) / nodes[0].scale) for rank, part in enumerate(held))
-    rooms = tuple(map(_scaled_room, nodes, fixed, map(stage.memory_by_layer, held), strict=True))
+    rooms = tuple(map(scaled_room, nodes, fixed, map(stage.memory_by_layer, held), strict=True))
     rows_s = max(model.vocab * part.vocabulary * node.row_s for part, node in zip(held, busy, strict=True))
     return Fit(
         nodes=nodes,
@@ -474,6 +482,7 @@ def _without_sums(  # noqa: PLR0917 - the two callers differ in each
         head_network_s=0.0,
         prefill_layer_s=stage.layer_s(parts, prefill=True) + fixed_s,
         prefill_layer_network_s=0.0,
+        positions=stage.positions,
         is_group=stage.is_group,
     )
 
@@ -485,15 +494,27 @@ def shares_memory(nodes: Sequence[Node]) -> bool:
 
 
 def beside(nodes: tuple[Node, ...]) -> tuple[Node, ...]:
-    """Copies of the devices with their speeds reduced for contention with the others that are at the same site."""
+    """Copies of the devices with their speeds reduced for contention with the others that are at the same site.
+
+    Devices of sites on the same hardware take turns.
+    """
     sites = Counter(node.site for node in nodes)
-    return tuple(_slowed(node) if sites[node.site] > 1 and node.together > 1 else node for node in nodes)
+    processors = Counter(node.processor for node in nodes if node.hardware)
+    return tuple(
+        _slowed(
+            node, node.together if sites[node.site] > 1 else 1.0, processors[node.processor] if node.hardware else 1
+        )
+        for node in nodes
+    )
 
 
-def _slowed(node: Node) -> Node:
-    factor = node.together
+def _slowed(node: Node, together: float, turns: int) -> Node:
+    if (factor := together * turns) == 1:
+        return node
     layer_s = None if node.layer_s is None else node.layer_s * factor
-    return replace(node, speed=node.speed / factor, layer_s=layer_s, row_s=node.row_s * factor)
+    return replace(
+        node, speed=node.speed / factor, flops=node.flops / turns, layer_s=layer_s, row_s=node.row_s * factor
+    )
 
 
 def slowest_path(network: NetworkModel, nodes: tuple[Node, ...]) -> Path:

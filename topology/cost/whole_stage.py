@@ -7,7 +7,17 @@ from functools import lru_cache
 from typing import Final
 
 from topology.cost.weights import cached_elements, states_by_layer
-from topology.model import HEAD_POSITIONS, LOGIT_BYTES, PREFILL_CHUNK, WHOLE, Format, Fractions, ModelSpec
+from topology.model import (
+    CACHED_BYTES,
+    GGML,
+    HEAD_POSITIONS,
+    LOGIT_BYTES,
+    PREFILL_CHUNK,
+    WHOLE,
+    Format,
+    Fractions,
+    ModelSpec,
+)
 
 #: The worker reserves two logits buffers of this many rows (`mesh.worker.backends.contract.MAX_SEQUENCES`).
 LOGIT_ROWS: Final = 128
@@ -112,6 +122,26 @@ def fixed_bytes(
     if last and model.head is not None:  # it has working memory and logits of its own
         size += head_weight_bytes(model, form, first=first) + head_cache_bytes(model, form, tokens) + working
     return size + working
+
+
+def scratch_bytes(
+    model: ModelSpec, form: Format, kind: str, tokens: int, *, last: bool, part: Fractions = WHOLE
+) -> int:
+    """The working memory that grows with a KV cache of `tokens`, which llama.cpp reserves on a GPU of this `kind`.
+
+    That is a chunk's attention masks, and a float16 copy of one layer's keys and values. GPUs make that copy of a
+    quantised cache (`fattn.cu`, `ggml-vulkan.cpp`), and Metal reserves it for any cache (`ggml-metal-ops.cpp`). The
+    draft head of a `last` stage has working memory of its own. A CPU copies nothing, and takes pages only as it goes.
+    """
+    if form.backend != GGML or kind in ("", "cpu"):
+        return 0
+    caches = model.unequal_caches
+    widths = [part.attention * (2 * model.kv_heads * model.head_dim if caches is None else max(caches.widths))]
+    if last and model.head is not None:
+        widths.append(model.head.cache_width / model.head.layers)
+    masks = len(widths) + (form.sliding is not None and model.windows is None)
+    copied = sum(widths) if model.kv_cache or kind == "mps" else 0
+    return math.ceil(tokens * CACHED_BYTES * (masks * PREFILL_CHUNK + copied))
 
 
 def large_chunk_bytes(model: ModelSpec, form: Format, rows: int, tokens: int) -> int:

@@ -97,7 +97,7 @@ def why(request: PlanRequest, solution: Solution, displaces: tuple[str, ...] = (
         lines.append(f"{first} {_RUNS_DRAFT} {format_bytes(model.beside_bytes)} of that")
         lines += _drafts(search, chosen)
     lines += besides(solution, displaces)
-    if not solution.reserve:
+    if not solution.reserve and any(node.reserve_bytes for nodes in network.nodes.values() for node in nodes):
         lines.append(USES_RESERVE)
     if constraints.trusted_sites or constraints.trusted_layers:
         what = f"the first {constraints.trusted_layers} layers" if constraints.trusted_layers else "the first stage"
@@ -192,8 +192,10 @@ def _typical(search: SiteSearch, chosen: Candidate) -> str:
     typical = search.network.typical
     sites = [site for site, _ in typical.entries if site] or filter(None, [search.network.origin])
     trip = f"{ms(chosen.trip_s)} for its trip from {abridged(sites)}, " if chosen.trip_s else ""
+    request = search.assembler.request
+    cached = f", behind {request.cached_tokens} cached ones," if request.cached_tokens else ""
     return (
-        f"{_TYPICAL}{search.assembler.request.prompt_tokens} and {typical.answer_tokens} tokens takes "
+        f"{_TYPICAL}{request.prompt_tokens} and {typical.answer_tokens} tokens{cached} takes "
         f"{ms(chosen.request_s)}: {trip}{ms(chosen.prompt_s)} for its prompt, {ms(chosen.token_s)} for each token"
     )
 
@@ -314,6 +316,7 @@ def _no_single(search: SiteSearch, *, keeps_reserve: bool, snapshot: Snapshot) -
         context, requests = search.assembler.context, search.constraints.requests
         need = sum(whole_stage.memory_by_layer(search.model, form, context, requests))
         need += whole_stage.fixed_bytes(search.model, form, first=True, last=True, tokens=context * requests)
+        need += whole_stage.scratch_bytes(search.model, form, roomiest.kind, context * requests, last=True)
     fastest = min(nodes, key=lambda node: node.rank)
     devices = {f"{site.name}/{device.name}": device for site in snapshot.sites for device in site.devices}
     device = devices.get(roomiest.key)

@@ -32,10 +32,11 @@ from topology.files.quantities import (
     Size,
 )
 from topology.hardware.data_sheets import device_guess, is_device_name
-from topology.hardware.devices import assumed_group, named_device, with_llama_cpp
+from topology.hardware.devices import named_device, with_llama_cpp
+from topology.hardware.groups import assumed_groups
 from topology.hardware.instances import named_instance
 from topology.hardware.processors import named_processor, processor_guess
-from topology.model import GGML
+from topology.model import GGML, MAX_GROUP
 from topology.network.nodes import (
     MAX_FLOPS,
     MAX_LAYER_S,
@@ -58,6 +59,7 @@ _CONVERTED: Final = {"name", "type", "count", "memory", "memory_bandwidth_bytes_
 Seconds = Annotated[float, Field(ge=0, le=MAX_LAYER_S)]
 Index = Annotated[Whole, Field(ge=0, le=2**31)]
 Range = Annotated[list[Index], Field(min_length=2, max_length=2)]
+_AllReduce = Annotated[tuple[Seconds, Annotated[float, Field(gt=0, le=MAX_MEMORY_BANDWIDTH)]], Field(strict=False)]
 
 
 class DecodingEntry(Document):
@@ -79,6 +81,9 @@ class GroupEntry(Document):
     sum_s: Seconds
     bandwidth: float = Field(gt=0, le=MAX_MEMORY_BANDWIDTH, description="bytes/s")
     takes_stages: bool = False
+    smaller: Annotated[tuple[_AllReduce, ...], Field(strict=False)] = Field(
+        (), max_length=MAX_GROUP, description="[sum_s, bandwidth] of two GPUs, of three, and so on"
+    )
 
 
 class HeldEntry(Document):
@@ -255,12 +260,9 @@ def with_groups(
     devices: Sequence[Device], entries: Sequence[DeviceEntry], rtt_s: float, bandwidth: float
 ) -> tuple[Device, ...]:
     """Let those of the `entries`' devices form groups that are of one type. The link between them has these figures."""
-    counted = (entry.counted() for entry in entries)
-    groups = [assumed_group(name, rtt_s, bandwidth) if name else None for count, name in counted for _ in range(count)]
-    return tuple(
-        replace(device, group=group) if device.group is None and groups.count(group) > 1 else device
-        for device, group in zip(devices, groups, strict=True)
-    )
+    types = [name for count, name in (entry.counted() for entry in entries) for _ in range(count)]
+    groups = assumed_groups(types, rtt_s, bandwidth)
+    return tuple(replace(device, group=device.group or group) for device, group in zip(devices, groups, strict=True))
 
 
 def _free_names(prefix: str, taken: Sequence[str | None]) -> Iterator[str]:

@@ -126,6 +126,7 @@ class SiteEntry(Document):
     lossless: bool = Field(False, description="Its links get no default encoding, as when it emulates distance")
     relay_bandwidth: float = Field(0.0, ge=0, le=MAX_LINK_BANDWIDTH, description="bytes/s that it relays; 0: no limit")
     host_sum_bandwidth: float = Field(0.0, ge=0, le=MAX_LINK_BANDWIDTH, description="bytes/s of sums through the host")
+    hardware: str = Field("", max_length=200, description="Sites with the same text run on the same devices")
     disk: DiskOrSize | None = Field(None, description="The weights on its disk, and the room for more")
     spare_weights: bool | None = Field(None, description="It keeps and sends spare copies; default: unless priced")
 
@@ -170,5 +171,6 @@ class SiteEntry(Document):
             lossless=self.lossless,
             relay_bandwidth=self.relay_bandwidth,
             host_sum_bandwidth=self.host_sum_bandwidth if "host_sum_bandwidth" in stated else on_host,
+            hardware=self.hardware,
             disk=self.disk.disk() if self.disk else None,
         )

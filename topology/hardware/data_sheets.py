@@ -46,6 +46,7 @@ class DataSheet:
     memory: str = ""
     aliases: Sequence[str] = ()
     form: str = ""
+    before_volta: bool = False
 
 
 @cache

@@ -11,10 +11,10 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from topology.hardware.data_sheets import DataSheet, data_sheet
-from topology.hardware.processors import named_processor, processor_sheet
+from topology.hardware.processors import processor_sheet
 from topology.model import CALIBRATED, DTYPE_BYTES, GGML, JAX
 from topology.shapes.jax import JAX_DTYPES
-from topology.snapshot import Decoding, Device, GpuGroup
+from topology.snapshot import Decoding, Device
 
 
 class Efficiency(NamedTuple):
@@ -48,11 +48,6 @@ _USABLE: Final = {"": 0.97, "ecc": 0.91, "shared": 0.9}
 #: Metal lets the GPU have three quarters of a Mac's memory, unless that has this many GB or more.
 _LARGE_MAC_GB: Final = 256
 _USABLE_ON_MACS: Final = 0.75
-#: The kinds of GPU that form groups.
-_GROUPING: Final = ("cuda", "rocm", "vulkan", "xpu")
-#: A group's all-reduce takes these seconds beside its link's latency, and its rows travel at this share of the link's
-#: bandwidth. With them, llama.cpp's published rows for `-sm tensor` hold (`tests/topology/test_group_plans.py`).
-GROUP_LAUNCH_S, GROUP_LINK_SHARE = 10e-6, 0.5
 
 
 def named_device(text: str, name: str, *, has_memory: bool = False) -> Device:
@@ -82,16 +77,6 @@ def named_device(text: str, name: str, *, has_memory: bool = False) -> Device:
         shared_memory=sheet.memory == "shared" and sheet.kind != "cpu",
         quantised_cache=sheet.kind != "tpu",
     )
-
-
-def assumed_group(text: str, rtt_s: float, bandwidth: float) -> GpuGroup | None:
-    """The group that GPUs of the type `text` form in one machine, over a link of this round trip and these bytes/s.
-
-    None for a device of which a machine has only one, or whose backend cannot split a model.
-    """
-    if named_processor(text) or (sheet := data_sheet(text)).kind not in _GROUPING or sheet.memory == "shared":
-        return None
-    return GpuGroup(sheet.name, GROUP_LAUNCH_S + rtt_s / 2, GROUP_LINK_SHARE * bandwidth, takes_stages=True)
 
 
 def with_llama_cpp(device: Device) -> Device:

@@ -45,6 +45,8 @@ class NetworkModel:
     #: The job's requests, and their trips. None if nobody knows where they enter.
     typical: TypicalRequest = DEFAULT_REQUEST
     trips: Trips | None = None
+    #: See `topology.typical_request.answer_depth`.
+    answer_depth: float = 0.0
     #: The region of each site, in lower case; empty for a site without one.
     regions: Mapping[str, str] = field(default_factory=dict)
 

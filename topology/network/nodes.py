@@ -15,6 +15,7 @@ from topology.errors import TopologyError
 from topology.model import CALIBRATED, DTYPE_BYTES, GGML, Format, ModelSpec, Sharding, in_float32
 from topology.network.eligible import allowed_device
 from topology.offload import OffloadCost
+from topology.plan import device_of
 from topology.snapshot import MAX_PRICE, Decoding, Device, GpuGroup, Site
 
 #: Bounds of plausible figures: 1 EB of memory, 1 PB/s, 1 ZFLOP/s.
@@ -54,7 +55,7 @@ class Offload:
     host: str
     #: The real bytes of the GPU's own memory. The rest of the node's memory is the host's.
     own_bytes: int
-    #: What the mean layer takes longer for that.
+    #: What a layer takes longer if its experts lie there. In a `topology.cost.stage.Fit`, the stage's mean layer.
     cost: OffloadCost
     #: See `topology.plan.Shard`.
     prefill_rows: int
@@ -104,6 +105,8 @@ class Node:
     whole_models: bool = False
     #: See `topology.snapshot.Device.group`. None also if llama.cpp cannot split the model so.
     group: GpuGroup | None = None
+    #: See `topology.snapshot.Site.hardware`.
+    hardware: str = ""
     #: The device's real free bytes, and those of them that are its reserve. Larger KV caches depend on them.
     free_bytes: int = field(default=0, compare=False)
     reserve_bytes: int = field(default=0, compare=False)
@@ -120,6 +123,11 @@ class Node:
     def key(self) -> str:
         """The device's identifier, `site/device`, in the same form as `topology.plan.Shard.key`."""
         return f"{self.site}/{self.name}"
+
+    @property
+    def processor(self) -> tuple[str, str]:
+        """What computes for this node. The halves of a device share it, and so do sites on the same hardware."""
+        return self.hardware or self.site, device_of(self.name)
 
     @property
     def sharding(self) -> Sharding | None:
@@ -307,6 +315,7 @@ def _node(site: Site, device: Device, model: ModelSpec, reserve: bool, notes: li
         kind=device.kind,
         launch_s=launch_s,
         shared_memory=device.shared_memory,
+        hardware=site.hardware,
         free_bytes=free,
         reserve_bytes=int(device.reserve * device.memory_bytes),
     )
@@ -330,10 +339,9 @@ def _decodes(measured: Decoding) -> bool:
 
 
 def _sums(group: GpuGroup | None) -> bool:
-    return (
-        group is not None
-        and within(group.sum_s, MAX_LAYER_S, zero=True)
-        and within(group.bandwidth, MAX_MEMORY_BANDWIDTH)
+    return group is not None and all(
+        within(sum_s, MAX_LAYER_S, zero=True) and within(bandwidth, MAX_MEMORY_BANDWIDTH)
+        for sum_s, bandwidth in ((group.sum_s, group.bandwidth), *group.smaller)
     )
 
 

@@ -20,6 +20,7 @@ from topology.network.network_model import build_network_model
 from topology.plan import Plan, Stage, device_of
 from topology.search.formats import held_by
 from topology.snapshot import Device, Snapshot
+from topology.typical_request import answer_depth
 
 #: The bounds of a correction. Beyond them a stage's clock or its report is at fault.
 MIN_FACTOR, MAX_FACTOR = 0.1, 20.0
@@ -87,6 +88,7 @@ def _predictions(snapshot: Snapshot, measured: MeasuredRing) -> Iterator[tuple[S
     network = build_network_model(
         replace(near, sites=sites), plan.model, Constraints(), reserve=False, origin=None, dtypes=held_by(plan)
     )
+    network = replace(network, answer_depth=answer_depth(plan.typical, plan.model.context))
     nodes = {node.key: node for name in network.sites for node in network.nodes[name]}
     for stage, step in zip(plan.stages, measured.steps, strict=True):
         keys = [device_of(shard.key) for shard in stage.shards]
@@ -148,8 +150,8 @@ def slower(device: Device, factor: float) -> Device:
         for name, each in device.decoding.items()
     }
     flops = {name: each / factor for name, each in device.flops.items()}
-    group = device.group and replace(
-        device.group, sum_s=device.group.sum_s * factor, bandwidth=device.group.bandwidth / factor
-    )
+    if (group := device.group) is not None:
+        smaller = tuple((sum_s * factor, bandwidth / factor) for sum_s, bandwidth in group.smaller)
+        group = replace(group, sum_s=group.sum_s * factor, bandwidth=group.bandwidth / factor, smaller=smaller)
     bandwidth = device.memory_bandwidth / factor
     return replace(device, flops=flops, memory_bandwidth=bandwidth, decoding=decoding, group=group)

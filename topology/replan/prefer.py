@@ -39,7 +39,8 @@ def already_there(
         return best, ()
     objective, limit = search.goal, search.constraints.max_sites
     candidates = list(search.assembler.archive.best)
-    best_s = disks.transfer(best.stages).seconds
+    needed = disks.transfer(best.stages)
+    best_s = needed.seconds
     if is_cached := has_cached_parts(search, disks):
         candidates += filter(search.meets, following(search, [best, *candidates[:_SEEDS]], disks))
     elif saves_transfer(0.0, best_s):  # a site with the whole model takes the place of one without it
@@ -49,10 +50,13 @@ def already_there(
     transfers_s = [(best, best_s)]
     for candidate in candidates:
         most_sites = len(best.sites) if objective in FEW_SITES else limit or len(candidate.sites)
-        own_s = disks.transfer(candidate.stages).seconds
+        own = disks.transfer(candidate.stages)
+        own_s = own.seconds
         if not search.may_be_best(candidate) or (is_dearer(candidate, best) and best_s - own_s < _RENTED_FOR_S):
             continue
-        saves = saves_transfer(own_s, best_s) or (is_cached and best_s and not own_s)
+        # More sites fetch the same weights sooner, which is worth only the time that it saves.
+        is_only_spread = len(own.lacking_bytes) > len(needed.lacking_bytes) and not is_cached
+        saves = (saves_transfer(own_s, best_s) and not is_only_spread) or (is_cached and best_s and not own_s)
         margin = min(STAY, (TOLERANCE if saves else AS_GOOD) + tolerance(best_s - own_s, is_serving=False))
         if value(candidate, objective) <= value(best, objective) * (1 + margin) and len(candidate.sites) <= most_sites:
             transfers_s.append((candidate, own_s))
@@ -68,8 +72,8 @@ def already_there(
     if here == there:
         return best, (f"{there / _needed(search, best):.0%} of the weights lie there already",) if there else ()
     worse = max(value(chosen, objective) / value(best, objective) - 1, 0.0)
-    own, other = here / _needed(search, chosen), there / _needed(search, best)
-    line = f"{own:.0%} of its weights lie there already, and {other:.0%} of those of the best plan"
+    share, other = here / _needed(search, chosen), there / _needed(search, best)
+    line = f"{share:.0%} of its weights lie there already, and {other:.0%} of those of the best plan"
     return chosen, (f"{line}, which is {worse:.1%} better",)
 
 

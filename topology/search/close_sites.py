@@ -1,4 +1,4 @@
-"""The sets of close sites on which the default may find a much faster plan: rule 3 of `rings.objective`."""
+"""The sets of close sites on which the default may find a faster plan: rule 3 of `rings.objective`."""
 
 from __future__ import annotations
 

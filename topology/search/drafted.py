@@ -110,7 +110,7 @@ def _drafter(ring: Candidate, model: ModelSpec) -> _Drafter | None:
 def _costs(ring: Candidate, drafting: int) -> DraftCosts:
     """What windows of drafts cost in a ring, without making them. They are made at the stage `drafting`."""
     stages, nodes = list(zip(ring.fits, ring.counts, strict=True)), [each.nodes[0] for each in ring.fits]
-    rows_s = [n * (each.prefill_layer_s + each.prefill_layer_network_s) / PREFILL_TOKENS for each, n in stages]
+    rows_s = [n * ring.batching.draft_row_s(each) for each, n in stages]
     row_s = math.fsum(rows_s) + ring.carried_s
     on_cpus_s = math.fsum(s for s, node in zip(rows_s, nodes, strict=True) if node.kind == "cpu" and node.format)
     # Stages at one site slow each other down, now that they compute at the same time.

@@ -155,8 +155,8 @@ class Exact:
         if self._goal != DEFAULT or self._price(state) > best.price_per_hour * (1 + 1e-9):
             return False
         # At best all devices prefill at the same time.
-        may_halve = WIDER_GAIN * run.totals[state] / sum(state) <= best.request_s
-        return may_halve and self.network.are_within(self._sites_of(state), CLOSE_RTT_S)
+        may_gain = WIDER_GAIN * run.totals[state] / sum(state) <= best.request_s
+        return may_gain and self.network.are_within(self._sites_of(state), CLOSE_RTT_S)
 
     def _contenders(self, run: SearchPass, states: Iterable[Vector] | None = None) -> list[Candidate]:
         """The plans of those sets of devices that have the least totals, or that win a tie with those."""

@@ -168,8 +168,8 @@ class SiteSearch:
         sizes = {"more_than": len(best.sites), "at_most": self._max_sites()}
         for names in close_sets(self.network, max_price=best.price_per_hour, **sizes):
             has_room = sum(self._blocks.room[name] for name in names) >= self._blocks.needed
-            may_halve = WIDER_GAIN * best.passes * self._least_token_s(names) <= best.request_s
-            if has_room and may_halve and (candidate := self.on(names)) is not None:
+            may_gain = WIDER_GAIN * best.passes * self._least_token_s(names) <= best.request_s
+            if has_room and may_gain and (candidate := self.on(names)) is not None:
                 yield candidate
             if self.exhausted:
                 return

@@ -19,6 +19,7 @@ from mesh.daemon.host.weights.holdings import read_disk, read_held
 from mesh.daemon.jobs.inventory import read_workers
 from mesh.daemon.jobs.published import Sizes
 from mesh.daemon.network.device_entries import each_device
+from topology.model import MAX_GROUP
 from topology.network.nodes import MAX_LAYER_S, MAX_TOGETHER
 from topology.snapshot import MAX_PRICE, Decoding, Device, Disk, GpuGroup, Held, ModelCopy, Site
 
@@ -30,6 +31,7 @@ _ALL_HEADS, _ALL_COLUMNS = (0, 1 << 20), (0, 1 << 30)
 # A float also takes an integer, so a size may be either.
 _Bytes = Annotated[float, Meta(ge=0, le=1 << 46)]
 _Speed = Annotated[float, Meta(ge=0, le=1e18)]
+_Bandwidth = Annotated[float, Meta(ge=1, le=1e18)]
 _Price = Annotated[float, Meta(ge=0, le=MAX_PRICE)]
 _LayerTime = Annotated[float, Meta(ge=0, le=MAX_LAYER_S)]
 
@@ -50,8 +52,9 @@ class _PublishedDecoding(Struct):
 class _PublishedGroup(Struct):
     name: Annotated[str, Meta(max_length=256)]
     sum_s: _LayerTime
-    bandwidth: Annotated[float, Meta(ge=1, le=1e18)]
+    bandwidth: _Bandwidth
     takes_stages: bool = False
+    smaller: Annotated[tuple[tuple[_LayerTime, _Bandwidth], ...], Meta(max_length=MAX_GROUP)] = ()
 
 
 class _PublishedDevice(Struct):
@@ -86,8 +89,9 @@ class _Capabilities(Struct):
     relay_bandwidth: _Speed = 0.0
     price_per_hour: _Price = 0.0
     local_rtt_s: Annotated[float, Meta(ge=0, le=1)] | None = None
-    local_bandwidth: Annotated[float, Meta(ge=1, le=1e18)] | None = None
+    local_bandwidth: _Bandwidth | None = None
     host_sum_bandwidth: _Speed = 0.0
+    hardware: Annotated[str, Meta(max_length=200)] = ""
 
 
 def read_site(name: str, capabilities: Any, load: Any, weights: Any, *, trusted: bool = True) -> Site:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -24,8 +24,8 @@ from topology.network.encodings import coded_bytes, link_code
 from topology.network.network_model import Group, NetworkModel, Node, Path
 from topology.network.paths import relay_busy_s
 from topology.placement import StageTrust
-from topology.plan import device_of
 from topology.search.rings.batching import Batching
+from topology.search.rings.busy import by_processor, step_on_host_s
 from topology.search.rings.candidate import Candidate
 from topology.search.rings.cuts import hold, nearest_that_fit, ring_capacities
 from topology.search.rings.objective import CLOSE_RTT_S, DEFAULT, RATES, excess, goal_of, sort_key
@@ -61,12 +61,14 @@ class Assembler:
         self.archive = Archive(self.goal)
         self.batching = Batching(network, model, context, constraints)
         tokens = min(PREFILL_TOKENS, context)
-        prompt_tokens = min(network.typical.prompt_tokens, constraints.context or model.context)
+        typical, longest = network.typical, constraints.context or model.context
+        prompt_tokens = min(typical.prompt_tokens, longest)
+        cached_tokens = min(typical.cached_tokens, longest - prompt_tokens)
         #: A token, the prompt behind `Candidate.first_token_s`, and a typical request.
         self.token = Work(self.batching)
         self.prompt = Work(self.batching, passes=0, prompt_tokens=tokens, prompt_share=1.0)
         self.request = Work(
-            self.batching, network.typical.answer_tokens - 1, 1.0, prompt_tokens, prompt_tokens / tokens
+            self.batching, typical.answer_tokens - 1, 1.0, prompt_tokens, prompt_tokens / tokens, cached_tokens
         )
         self.work = 0.0
         self._fits: dict[tuple[Group, str, bool, bool, int, int | None], Fit | None] = {}
@@ -306,12 +308,13 @@ class Assembler:
     def ladder(self, group: Group, policy: str, first: bool, last: bool) -> tuple[Fit, ...]:
         """Ways to split the work of a group, the fastest first. Each later one is slower and holds more layers.
 
-        `policy` is "speed" or "prefill". Rank 0 is the group's first device.
+        `policy` is "speed" or "prefill". Rank 0 is the group's first device. A GPU's ways differ in how many experts
+        they leave in host memory.
         """
         key = (group, policy, first, last)
         if key not in self._ladders:
             steps: list[Fit] = []
-            layers, maximum = 0, self.max_layers(group)
+            layers, maximum = int(group[0].offload is not None), self.max_layers(group)
             while layers <= maximum:
                 self.work += 1
                 each = self._fit(group, policy, first, last, layers)
@@ -378,6 +381,7 @@ class Assembler:
             return None
         if len(fits) > 1 and any(each.nodes[0].whole_models for each in fits):
             return None
+        fits = self._with_fewest_host_experts(fits, counts)
         pairs = list(zip(fits, counts, strict=True))
         rank0s = [each.nodes[0].site for each in fits]
         around = list(zip(rank0s, [*rank0s[1:], rank0s[0]], strict=True)) if len(rank0s) > 1 else []
@@ -390,30 +394,35 @@ class Assembler:
         waking_s = [HOP_OVERHEAD_S + self.network.waking_s(target) for _, target in around]
         carried_s = [size / self.network.path(a, b).bandwidth for (a, b), size in zip(around, sizes, strict=True)]
         relay_s = relay_busy_s(self.network.paths, around[:-1], sizes[:-1])
-        # A device that holds the first and the last stage works for both.
-        devices = [(stage.nodes[0].site, device_of(stage.nodes[0].name)) for stage in fits]
-        stage_s = _sums(devices, (self.token.seconds(stage, n) + bool(around) * HOP_OVERHEAD_S for stage, n in pairs))
+        stage_s = by_processor(
+            fits,
+            (self.token.seconds(stage, n) + bool(around) * HOP_OVERHEAD_S for stage, n in pairs),
+            (n * step_on_host_s(stage) for stage, n in pairs),
+        )
         head_s = math.fsum(stage.head_s + stage.head_network_s for stage in fits)
-        prefill_rows = max((offload.prefill_rows for stage in fits if (offload := stage.nodes[0].offload)), default=0)
+        prefill_rows = max((stage.offload.prefill_rows for stage in fits if stage.offload), default=0)
 
         def prefill(work: Work) -> tuple[float, float, float]:
             """A prompt's seconds: in all, those saved by stages that work at once, and those of the slowest part."""
             tokens = work.prompt_tokens
-            busy_s = _sums(devices, (n * work.prompt_layer_s(stage) for stage, n in pairs))
+            stages_s = [n * work.prompt_layer_s(stage) for stage, n in pairs]
+            busy_s = by_processor(fits, stages_s)
+            with_hosts_s = by_processor(fits, stages_s, (n * work.prompt_on_host_s(stage) for stage, n in pairs))
+            shared_s = max(*with_hosts_s, tokens * relay_s)
             links_s = [tokens * seconds for seconds in carried_s[:-1]]
             saved_s = overlap_s(
                 busy_s + links_s,
                 tokens,
                 computing_s=max(busy_s),
-                shared_s=tokens * relay_s,
+                shared_s=shared_s,
                 chunk_share=min(stage.chunk_share for stage in fits),
                 prefill_rows=prefill_rows,
             )
             travel_s = math.fsum(hops_s[:-1]) + math.fsum(links_s) - math.fsum(carried_s[:-1])
-            return math.fsum(busy_s) + travel_s + head_s - saved_s, saved_s, max(*busy_s, *links_s, tokens * relay_s)
+            return math.fsum(busy_s) + travel_s + head_s - saved_s, saved_s, max([shared_s, *links_s])
 
         first_token_s, saved_s, bottleneck_s = prefill(self.prompt)
-        is_usual_prompt = self.request.prompt_tokens == self.prompt.prompt_tokens
+        is_usual_prompt = self.request.prompt_tokens == self.prompt.prompt_tokens and not self.request.cached_tokens
         sites = {node.site for stage in fits for node in stage.nodes}
         candidate = Candidate(
             fits=fits,
@@ -444,6 +453,17 @@ class Assembler:
         self.archive.add(candidate)
         return candidate
 
+    def _with_fewest_host_experts(self, fits: tuple[Fit, ...], counts: Sequence[int]) -> tuple[Fit, ...]:
+        """The same stages, each priced with only those experts in host memory that its GPU has no room for."""
+        starts = itertools.accumulate(counts, initial=0)
+        return tuple(
+            self._fit(stage.nodes, stage.policy, not start, start + count == self.model.layers, count, start=start)
+            or stage
+            if stage.offload
+            else stage
+            for stage, count, start in zip(fits, counts, starts, strict=False)
+        )
+
     def _is_trusted(self, fits: Sequence[Fit], counts: Sequence[int]) -> bool:
         starts = itertools.accumulate(counts, initial=0)
         return all(
@@ -467,11 +487,3 @@ class Assembler:
         self._fits, self._rings, self._hops = other._fits, other._rings, other._hops
         self._ladders, self._alike, self._like = other._ladders, other._alike, other._like
         self._tables = other._tables
-
-
-def _sums(keys: Sequence[object], seconds: Iterable[float]) -> list[float]:
-    """The sum of the `seconds` of each distinct key."""
-    sums: dict[object, float] = {}
-    for key, part_s in zip(keys, seconds, strict=True):
-        sums[key] = sums.get(key, 0.0) + part_s
-    return list(sums.values())

@@ -16,17 +16,22 @@ from topology.cache_size import CONCURRENCIES, CacheSize, default_size, most_spa
 from topology.constraints import Constraints
 from topology.cost import whole_stage
 from topology.cost.batch import RowCost, row_cost
+from topology.cost.computing import PREFILL_TOKENS
+from topology.cost.kernels import attended
 from topology.cost.memory import gathered_positions
 from topology.cost.shares import width
 from topology.cost.stage import Fit, slowest_path
 from topology.cost.weights import kv_bytes
-from topology.model import GGML, ModelSpec
+from topology.model import GGML, WHOLE, ModelSpec
 from topology.network.network_model import NetworkModel
+from topology.search.rings.busy import by_processor, step_on_host_s
 
 #: As `mesh.worker.backends.contract.MAX_SEQUENCES`.
 MAX_STREAMS: Final = 128
 #: Spare positions are rounded down to a multiple of this, so that rings share their results.
 _GRAIN: Final = 256
+#: The drafts of a usual window.
+_FEW_DRAFTS: Final = 3
 
 
 class Ring(Protocol):
@@ -119,8 +124,9 @@ class Batching:
             )
             if node.format is not None:
                 room_bytes = min(room_bytes, most_spare_bytes(needed_bytes))
-            in_one_layer = max(room_bytes, 0) / self._position_bytes(stage, rank)
-            spare = min(spare, in_one_layer / layers)
+            position_bytes = self._position_bytes(stage, rank)
+            in_one_layer = max(room_bytes, 0) / position_bytes
+            spare = min(spare, in_one_layer / (layers + self._scratch_bytes(stage, rank) / position_bytes))
             if node.format is None:  # PyTorch copies one layer's cache
                 free = gathered_positions(self._model, node.kind, width(stage.kv_heads[rank])) - self._context
                 spare = min(spare, (in_one_layer + max(free, 0)) / (layers + 1))
@@ -159,17 +165,41 @@ class Batching:
         share = (stop - start) / self._model.heads
         return max(share * whole_stage.position_bytes(self._model, node.format), 1)
 
+    def _scratch_bytes(self, stage: Fit, rank: int) -> int:
+        """The working memory that a shard needs for each position of its KV cache."""
+        node = stage.nodes[rank]
+        if node.format is None:
+            return 0
+        start, stop = stage.spans(self._model, rank)[1]
+        part = WHOLE if stage.is_group else WHOLE._replace(attention=(stop - start) / self._model.heads)
+        return whole_stage.scratch_bytes(self._model, node.format, node.kind, 1, last=stage.head_s > 0, part=part)
+
     def stage_s(self, stage: Fit, rows: float) -> tuple[float, float]:
         """The seconds of one layer, and those outside the layers, in a step that decodes so many rows."""
         layer_s = stage.layer_s + stage.layer_network_s
         head_s = stage.head_s + stage.head_network_s
         if rows <= 1:
             return layer_s, head_s
+        further_layer_s, further_head_s = self._row_cost(stage).further_s(self._model, rows, self._positions)
+        return layer_s + further_layer_s, head_s + further_head_s
+
+    def deeper_prompt_s(self, stage: Fit, tokens: int, cached_tokens: int) -> float:
+        """The seconds by which a layer's attention for a prompt exceeds that of as many tokens of a `Fit`'s prompt."""
+        usual = attended(self._model, min(PREFILL_TOKENS, self._context) / 2)
+        further = attended(self._model, cached_tokens + tokens / 2) - usual
+        return tokens * further * self._row_cost(stage).score_s if further > 0 else 0.0
+
+    def draft_row_s(self, stage: Fit) -> float:
+        """The seconds that a draft adds to a layer. A prompt's rows share their experts, but a few drafts hardly do."""
+        in_prompt_s = (stage.prefill_layer_s + stage.prefill_layer_network_s) / PREFILL_TOKENS
+        further_s, _ = self._row_cost(stage).further_s(self._model, 1 + _FEW_DRAFTS, positions=0)
+        return max(in_prompt_s, further_s / _FEW_DRAFTS) if self._model.active < 1 else in_prompt_s
+
+    def _row_cost(self, stage: Fit) -> RowCost:
         if id(stage) not in self._row_costs:
             bandwidth = slowest_path(self._network, stage.nodes).bandwidth
             self._row_costs[id(stage)] = stage, row_cost(self._model, self._context, stage, bandwidth)
-        further_layer_s, further_head_s = self._row_costs[id(stage)][1].further_s(self._model, rows, self._positions)
-        return layer_s + further_layer_s, head_s + further_head_s
+        return self._row_costs[id(stage)][1]
 
     def token_gap_s(self, ring: Ring, streams: int) -> float:
         """The seconds between a stream's tokens while so many `streams` run."""
@@ -185,10 +215,11 @@ class Batching:
     def _times_s(self, ring: Ring, rows: float) -> tuple[float, float]:
         """The seconds of a batch's pass around the ring, and of its slowest stage or link."""
         pass_s = ring.token_s + (rows - 1) * ring.carried_s
-        slowest_s = max(ring.slowest_s, rows * ring.slowest_link_s)
+        stages_s, on_hosts_s = [], []
         for stage, layers in zip(ring.fits, ring.counts, strict=True):
             layer_s, head_s = self.stage_s(stage, rows)
             one_layer_s, one_head_s = self.stage_s(stage, 1)
             pass_s += layers * (layer_s - one_layer_s) + head_s - one_head_s
-            slowest_s = max(slowest_s, layers * layer_s + head_s + ring.hop_overhead_s)
-        return pass_s, slowest_s
+            stages_s.append(layers * layer_s + head_s + ring.hop_overhead_s)
+            on_hosts_s.append(layers * step_on_host_s(stage, rows))
+        return pass_s, max(ring.slowest_s, rows * ring.slowest_link_s, *by_processor(ring.fits, stages_s, on_hosts_s))

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import math
-from bisect import bisect_left
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import accumulate
 
 from topology.cost.stage import HOP_OVERHEAD_S, Fit
 from topology.cost.whole_stage import experts_by_layer
 from topology.model import ModelSpec
+from topology.offload import left_in_host
 from topology.plan import Choice, Plan, Predicted, Shard, Stage
 from topology.search.rings.batching import Batching
 
@@ -186,11 +185,10 @@ def shards_of(fit: Fit, start: int, end: int) -> tuple[Shard, ...]:
         )
         for rank, node in enumerate(fit.nodes)
     )
-    offload, form, shard = fit.nodes[0].offload, fit.nodes[0].format, shards[0]
+    offload, form, shard = fit.offload, fit.nodes[0].format, shards[0]
     if offload is None or form is None or shard.memory_bytes <= offload.own_bytes:
         return shards
-    offloaded = list(accumulate(experts_by_layer(form, fit.rooms[0].layers)[start:end], initial=0))
-    count = min(bisect_left(offloaded, shard.memory_bytes - offload.own_bytes), end - start)
-    size = offloaded[count]
+    experts = experts_by_layer(form, fit.rooms[0].layers)[start:end]
+    count, size = left_in_host(experts, shard.memory_bytes - offload.own_bytes)
     shard = replace(shard, memory_bytes=shard.memory_bytes - size, host_experts=count, host_bytes=size)
     return (replace(shard, host=offload.host, prefill_rows=offload.prefill_rows, offload_rows=offload.offload_rows),)

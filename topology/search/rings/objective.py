@@ -3,8 +3,9 @@
 Terms
 -----
 
-A *typical request* has the lengths of a job's recent requests, or of a file's load, and enters where those do
-(`topology.typical_request`). Its *time* is the sum of its *trip* to the ring and back, its prefill, and its decoding.
+A *typical request* has the lengths and the cached tokens of a job's recent requests, or of a file's load, and enters
+where those do (`topology.typical_request`). Its *time* is the sum of its *trip* to the ring and back, its prefill, and
+its decoding.
 
 A plan's *goal* is the job's objective, or the default if the job names none. Each goal has a *figure*:
 
@@ -27,13 +28,15 @@ Rules
 1. A plan that meets the job's limits, such as `max_token_latency_ms`, beats every plan that misses one.
 2. The default and `fewest_sites` take as few sites as fit. Every further site is one more that can fail, and that can
    reconstruct prompts from hidden states.
-3. The default takes more sites if that at least halves the time of a typical request, costs no more, and all those
+3. The default takes more sites if that saves a fifth of the time of a typical request, costs no more, and all those
    sites are close. Sleeping sites are woken only to make a model fit (`mesh.daemon.jobs.sleepers`), never for this.
 4. Of the remaining plans, the one with the least figure wins.
 5. Among plans with equal figures the cheaper wins, then the one with the shorter trip, and then the one with fewer
    devices. Names come last, so that every peer makes the same plan.
 6. `latency` never takes a plan whose typical request is slower than that of the default's plan. Shards can decode
-   faster than whole layers and yet prefill five times as long.
+   faster than whole layers and yet prefill five times as long. But if the default's further sites make tokens
+   slower, the plan on fewer sites sets that limit, unless its request takes twice as long. Tokens that are slower only
+   within noise do not count, once the job's requests are known.
 7. A plan takes a device's reserve, or quantises its KV caches, only to fit, to keep layers off a CPU, or to be twice as
    good as on a slow device or with shards across a slow link. It keeps experts in host memory if that gains a tenth
    (`topology.means`). So much must short KV caches gain, if whole ones fit (`topology.search.short_caches`).
@@ -44,8 +47,8 @@ Example
 -------
 
 A Strix Halo holds a 70B model alone, and answers a typical request in 29 s. Two PCs on its switch hold the model
-together, and answer in 5 s. That is less than half, so the default takes the PCs (rule 3). If the PCs are in two
-cities, the default takes the Halo (rule 2), and its reasons name the faster plan and `objective=latency`.
+together, and answer in 5 s. That saves more than a fifth, so the default takes the PCs (rule 3). If the PCs are in
+two cities, the default takes the Halo (rule 2), and its reasons name the faster plan and `objective=latency`.
 """
 
 from __future__ import annotations
@@ -66,8 +69,10 @@ RATES: Final = ("throughput", "balanced", "cost")
 #: Rule 5.
 NOISE: Final = 0.05
 #: Rule 3. Trips that differ by less than `CLOSE_RTT_S` and noise are equal too.
-WIDER_GAIN: Final = 2.0
+WIDER_GAIN: Final = 1 / (1 - 1 / 5)
 CLOSE_RTT_S: Final = 2e-3
+#: Rule 6.
+SLOWER_TOKENS_GAIN: Final = 2.0
 #: Rule 7.
 TIGHT_GAIN: Final = 2.0
 OFFLOAD_GAIN: Final = 1.1

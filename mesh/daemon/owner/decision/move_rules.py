@@ -28,7 +28,8 @@ Noticing
 
 1. A *change* is any new slowdown or its end, a slow link or its end, a new site, or a missing standby. It is also a
    round trip, a device's free memory, or the job's first measured steps, if they are off by a factor of 1.5.
-   So is a typical request whose prompt or answer has doubled or halved, or a third of whose entries are elsewhere.
+   So is a typical request whose prompt, answer or whole text has doubled or halved, or a third of whose entries are
+   elsewhere.
 2. A link is *slow* if the ring's frames take 1.5 times as long on it as its probes promised, and that makes a token
    take a tenth longer. Frames are the judge because probes are small and rare: they miss jitter, loss and a narrowed
    line. Plans use the frames' time until half an hour after the last slow frame.
@@ -123,7 +124,9 @@ def is_link_slow(met_s: float, promised_s: float, pass_s: float) -> bool:
 
 def has_changed(typical: TypicalRequest, former: TypicalRequest, owner: str) -> bool:
     """Rule 1: whether a job's typical request differs enough from the `former` one to plan again."""
-    lengths = (typical.prompt_tokens, former.prompt_tokens), (typical.answer_tokens, former.answer_tokens)
+    lengths = zip(
+        *((each.prompt_tokens, each.answer_tokens, each.text_tokens) for each in (typical, former)), strict=True
+    )
     now, before = (
         {site or owner: share for site, share in request.entries} or {owner: 1.0} for request in (typical, former)
     )
