@@ -168,6 +168,7 @@ class DraftHeadSpecDict(TypedDict):
     block_drafts: int
     layers: int
     chance: float
+    runs_in_group: bool
 
 
 class AdapterSpecDict(TypedDict):

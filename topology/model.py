@@ -273,6 +273,8 @@ class DraftHeadSpec:
     layers: int = 1
     #: The acceptance rate over all depths: `HEAD_CHANCE` until a job has counted its own.
     chance: float = HEAD_CHANCE
+    #: Whether llama.cpp computes it in a GPU group.
+    runs_in_group: bool = True
 
 
 @dataclass(frozen=True, slots=True)

@@ -51,6 +51,15 @@ class TappingHeadFile:
         return tuple(sorted(set(self.target_layers)))
 
     @property
+    def runs_in_group(self) -> bool:
+        """Whether a GPU group can compute it.
+
+        A group splits logits by token, and llama.cpp aborts over a graph that goes on with them: to choose among them
+        (DFlash2, DSpark; its issues 27819 and 28777), or to widen a reduced vocabulary.
+        """
+        return self.kind in _KINDS.values() and "d2t" not in self.header.tensors
+
+    @property
     def borrowed(self) -> tuple[str, ...]:
         """The model's tensors that it uses for lack of its own."""
         return tuple(name for name in (_EMBEDDING, _LM_HEAD) if name not in self.header.tensors)

@@ -66,7 +66,7 @@ if TYPE_CHECKING:
     from topology.model import ModelSpec
 
 #: Incremented whenever the format of cached results changes.
-VERSION = 22
+VERSION = 23
 #: Memory limit of an inspection. Reading a 500 MB model took 0.5 GB, most of it for importing transformers.
 MEMORY_BYTES = 3 << 30
 #: Longer than a daemon waits: an inspection that its daemon left behind ends by itself.

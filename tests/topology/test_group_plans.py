@@ -196,6 +196,27 @@ def test_a_group_keeps_the_model_s_draft_head():
     assert plan.model.head and groups(plan) == [["gpu0", "gpu1", "gpu2", "gpu3"]]
 
 
+ABORTING = DraftHeadSpec(1 << 29, 1 << 29, 2048, True, name="dspark", taps=(2, 40, 77), runs_in_group=False)
+
+
+@pytest.mark.parametrize("constraints", [{}, {"draft": "dspark"}, {"shards": 2}, {"replicas": 2}, {"standbys": 1}])
+@pytest.mark.parametrize("machines", [[["2 x A100 80GB"]] * 2, [["2 x RTX 3090"]] * 3], ids=["one", "spread"])
+def test_no_last_stage_is_a_group_with_a_head_that_would_abort_it(machines, constraints):
+    snapshot = mesh(*machines)
+    plain = partition(snapshot, LARGE, constraints)
+    running = replace(plain, model=replace(plain.model, head=ABORTING))
+    for previous in (None, running):
+        plan = partition(snapshot, running.model, constraints, previous=previous)
+        rings = (plan.stages, *(each.stages for each in plan.replicas))
+        assert plan.model.head is None or not any(stages[-1].is_group for stages in rings)
+        assert any("draft head" in line for line in plan.why)
+
+
+def test_a_group_stays_if_it_is_faster_than_its_gpus_with_such_a_head():
+    plan = partition(mesh(["4 x A10G"]), replace(LARGE, head=replace(ABORTING, chance=0.3)))
+    assert plan.model.head is None and groups(plan) == [["gpu0", "gpu1", "gpu2", "gpu3"]]
+
+
 def test_a_saved_mesh_keeps_its_groups():
     snapshot = mesh(["2 x RTX 4090", "L4"])
     assert [device.group is not None for device in snapshot.sites[0].devices] == [True, True, False]

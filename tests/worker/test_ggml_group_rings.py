@@ -4,8 +4,11 @@ from itertools import pairwise
 
 import pytest
 
-from benchmarks.families.tiny_head_files import assigned, write_head, write_model
+from benchmarks.families import tiny_head_files
+from benchmarks.families.tiny_head_files import KINDS, assigned, write_head, write_model
 from benchmarks.families.tiny_heads import PROMPT, write_with_head
+from mesh.models.gguf_parts import parts
+from mesh.models.head_files import tapping_head_file
 from mesh.worker.backends.ggml.sizes import layers_of
 from mesh.worker.loading import load_stage
 from tests.support.worker import disk_rings, ring_fakes, twin_devices
@@ -14,6 +17,8 @@ from tests.support.worker.recurrent_fakes import total
 
 VOCAB = 1000
 CUTS = [(0, 5), (0, 2, 4, 5)]
+#: The kinds of heads that a group computes. llama.cpp aborts over the others there.
+IN_GROUPS = ("eagle3", "dflash")
 
 
 @pytest.fixture(scope="module")
@@ -31,10 +36,11 @@ def twins(monkeypatch, tmp_path):
 
 @pytest.fixture
 def ring(monkeypatch):
-    def connected(path, cuts, draft=None, **more):
+    def connected(path, cuts, draft=None, last_gpus=2, **more):
         stages = (layers_of(str(path), *span, stage=at, stages=len(cuts) - 1) for at, span in enumerate(pairwise(cuts)))
         more |= {"backend": "ggml", "context": 128, "requests": 4, **twin_devices.group(2)}
-        return ring_of(monkeypatch, [each.changed(**more, draft=draft if each.first else None) for each in stages])
+        *before, last = (each.changed(**more, draft=draft if each.first else None) for each in stages)
+        return ring_of(monkeypatch, [*before, last.changed(**twin_devices.group(last_gpus))])
 
     return connected
 
@@ -48,12 +54,35 @@ def test_a_models_own_head_drafts_in_a_group(ring, tmp_path, cuts):
 
 
 @pytest.mark.parametrize("cuts", CUTS, ids=str)
-@pytest.mark.parametrize("kind", ["eagle3", "dflash"])
+@pytest.mark.parametrize("kind", IN_GROUPS)
 def test_a_head_with_taps_drafts_in_a_group(ring, model, tmp_path, kind, cuts):
     head = write_head(kind, tmp_path / "head.gguf", (1, 3, 4), vocab=VOCAB, counts=True)
     cast = ring(model[0], cuts, **assigned(head))
     assert answer(cast) == model[1]
     assert total(cast, "accepted") > COUNT / 2
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_head_drafts_behind_groups_and_a_last_group_leaves_out_one_that_it_cannot_compute(
+    ring, model, tmp_path, kind
+):
+    head = write_head(kind, tmp_path / "head.gguf", (1, 3, 4), vocab=VOCAB)
+    assert tapping_head_file(parts(head)).runs_in_group == (kind in IN_GROUPS)
+    for last_gpus, has_head in ((1, True), (2, kind in IN_GROUPS)):
+        cast = ring(model[0], (0, 2, 5), last_gpus=last_gpus, **assigned(head))
+        assert answer(cast) == model[1]
+        assert bool(total(cast, "drafted")) == has_head
+
+
+@pytest.mark.parametrize("cuts", CUTS, ids=str)
+def test_a_head_like_that_of_gpt_oss_120b_drafts_in_a_group(ring, tmp_path, monkeypatch, cuts):
+    """It has a whole LM head, normalises its taps, and reads the states after the last layer."""
+    more, usual = {"output.weight": (VOCAB, 64), "enc.output_norm.weight": (3 * 64,)}, tiny_head_files._shapes
+    monkeypatch.setattr(tiny_head_files, "_shapes", lambda *arguments: usual(*arguments) | more)
+    expected = write_model("gpt-oss", path := tmp_path / "model.gguf", COUNT, vocab=VOCAB, noise=0.1)
+    head = write_head("eagle3", tmp_path / "head.gguf", (3, 4, 5), vocab=VOCAB, norm_before_fc=True)
+    cast = ring(path, cuts, **assigned(head))
+    assert answer(cast) == expected and total(cast, "drafted")
 
 
 def test_a_draft_model_on_the_first_gpu_drafts_for_a_group(ring, model, monkeypatch):

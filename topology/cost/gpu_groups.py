@@ -10,6 +10,7 @@ Devices form a group if all of this holds:
 3. The stage is the whole model, or the site's build of llama.cpp can cut a group's graph. A draft head that reads
    inner layers needs that too.
 4. An equal share fits on each GPU, because llama.cpp splits evenly.
+5. The stage has no draft head that llama.cpp cannot compute in a group.
 
 A group is always preferred to shards on the same devices. A job does without groups once one of its own has failed
 (`mesh.daemon.owner.crashes`).

@@ -186,6 +186,7 @@ def fit(
         stage = ShardedStage(model, form, sharding, beside(nodes), context, requests, positions, *place)
         has_taps = model.head is not None and bool(model.head.taps)
         may_group = (runs_as_group or not running) and forms_group(nodes, is_whole=first and last and not has_taps)
+        may_group &= not last or model.head is None or model.head.runs_in_group
         grouped = _grouped(stage, nodes, policy, layers) if may_group else None
         if runs_as_group or (grouped is not None and policy == "speed"):
             return grouped

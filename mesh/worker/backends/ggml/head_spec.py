@@ -87,6 +87,7 @@ def _tapping_spec(file: TappingHeadFile) -> DraftHeadSpec:
         taps=file.taps,
         block_drafts=file.block_drafts,
         layers=fields[f"{family}.block_count"],
+        runs_in_group=file.runs_in_group,
     )
 
 

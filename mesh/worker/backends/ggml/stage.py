@@ -17,7 +17,7 @@ from gguf import GGML_QUANT_SIZES, GGMLQuantizationType
 from mesh.errors import MeshError, ModelError, RequestError, WorkerError
 from mesh.models.gguf_header import Header
 from mesh.models.gguf_parts import gguf_of, parts_and_head
-from mesh.models.head_files import tapping_head_file
+from mesh.models.head_files import check_token_map, tapping_head_file
 from mesh.models.resolve import resolve
 from mesh.protocol.assignment import Assignment
 from mesh.worker.backends.contract import GGML_WORTH_ROWS, BatchOutput, BatchSlice, check_records
@@ -389,6 +389,10 @@ def _loaded_with_head(
         nextn_functions(lib)
         if a.drafting.taps != (tapping.taps if tapping else ()):
             raise ModelError("it reads other layers than the ring carries")
+        if tapping is not None:
+            check_token_map(tapping)  # a head from the hub was inspected without its weights
+            if a.ggml_members and not tapping.runs_in_group:
+                raise ModelError("llama.cpp does not compute it in a GPU group")
         with closing(GGUFModel([header], "")) as files:
             beside = None if tapping is None else head_slice(tapping, files)
             if beside is None:
