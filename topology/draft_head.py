@@ -39,7 +39,7 @@ def with_or_without_head(
     if requested.draft == "off" or model.drafting is not None:
         why = ""
     elif model.head is not None and previous is not None and previous.model.head is None:
-        why = next((line.removeprefix(_UNUSED) for line in previous.why if line.startswith(_UNUSED)), "")
+        why = why_headless(previous)
     elif model.head is not None and model.head.taps and not _allows_ggml(model, requested):
         why = _NEEDS_GGML
     elif model.head is not None:
@@ -59,6 +59,11 @@ def with_or_without_head(
                 return replace(plan, why=(*plan.why, _reason(plan, model.head)))
     plan = without()
     return replace(plan, why=(*plan.why, _UNUSED + why)) if why else plan
+
+
+def why_headless(plan: Plan) -> str:
+    """Why a plan leaves its model's draft head out; empty if it does not say."""
+    return next((line.removeprefix(_UNUSED) for line in plan.why if line.startswith(_UNUSED)), "")
 
 
 def for_taps(model: ModelSpec, requested: Constraints) -> Constraints:

@@ -250,7 +250,7 @@ class PeerConfig(BaseSettings):
     #: Whose programs may train here. "trusted" are those of administrators, as the peer that owns the job says, and
     #: "on" also those of users with the role `execute`. They can do what this peer's account can.
     training: Literal["off", "trusted", "on"] = "off"
-    #: Whether this site downloads a draft model from the hub for a job that names none.
+    #: Whether this site downloads a draft model or a draft head from the hub for a job that names none.
     download_drafts: bool = True
     #: The launcher of workers: this machine, or `nodes` nodes requested from a cluster's scheduler with
     #: `engine_options` (`mesh.launchers`).

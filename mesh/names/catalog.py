@@ -6,7 +6,7 @@ import re
 import tomllib
 from functools import cache
 from importlib.resources import files
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from mesh.names.forms import last_part, words
 
@@ -18,6 +18,18 @@ FULL_BYTES, Q8_BYTES, Q4_BYTES = 2.0, 1.0625, 0.61
 Q8, Q4 = "q8_0", "q4_k_m"
 #: Bytes per weight of Q4_K_M where rows are no multiple of 256, so that llama.cpp falls back to Q5_0 and Q8_0.
 _NARROW_Q4_BYTES = 0.78
+
+
+class ListedHead(NamedTuple):
+    """A draft head at the hub. The fields after its size are those of `topology.model.DraftHeadSpec`."""
+
+    #: Its name as `OWNER/NAME/FILE.gguf`.
+    file: str
+    size_bytes: int
+    read_bytes: int
+    cache_width: int
+    taps: tuple[int, ...] = ()
+    runs_in_group: bool = True
 
 
 class CatalogEntry(NamedTuple):
@@ -35,6 +47,9 @@ class CatalogEntry(NamedTuple):
     narrow: bool = False
     #: What a recommended model is good for; empty for the others.
     good_for: str = ""
+    #: Whether the checkpoint has a draft head of its own, and the head for GGUF files that have none.
+    mtp: bool = False
+    head: ListedHead | None = None
 
     def size_bytes(self, bytes_per_weight: float = FULL_BYTES) -> int:
         """Estimate the memory that the model's weights take."""
@@ -68,6 +83,8 @@ def catalog() -> tuple[CatalogEntry, ...]:
             entry.get("pytorch", False),
             entry.get("narrow", False),
             entry.get("good_for", ""),
+            entry.get("mtp", False),
+            _head(entry["head"]) if "head" in entry else None,
         )
         for model, entry in table.items()
     )
@@ -91,6 +108,10 @@ def family_of(name: str) -> list[str]:
 def untuned(name: str) -> tuple[str, ...]:
     """The words of a name that tell the catalog's models apart."""
     return tuple(word for word in words(name) if word not in _IGNORED)
+
+
+def _head(given: dict[str, Any]) -> ListedHead:
+    return ListedHead(**given)._replace(taps=tuple(given.get("taps", ())))
 
 
 def _gguf_repository(model: str, given: str) -> str:

@@ -15,7 +15,7 @@ from typing import Final
 
 from mesh.models.gguf_names import GGUF_GLOB, HEAD_MARK, QUANTISATION, first_part, is_accessory, is_gguf, without_gguf
 from mesh.models.gguf_parts import part_files
-from mesh.names.catalog import CatalogEntry, catalog
+from mesh.names.catalog import CatalogEntry, ListedHead, catalog
 
 #: The minimum likeness of two names without their sizes and formats. Qwen3 and Qwen3-Coder-Instruct score 0.44,
 #: Llama-3.2-Instruct and Meta-Llama-3.1-Instruct 0.82, Llama-3.2 and SmolLM2 0.29.
@@ -24,6 +24,8 @@ _ALIKE: Final = 0.4
 _MAX_ENTRIES: Final = 1000
 #: The GGUF format of a downloaded draft model. Small models lose much in four bits, and every publisher has this one.
 DOWNLOADED_FORMAT: Final = "Q8_0"
+#: The most that is downloaded from the hub without being asked for.
+MAX_DOWNLOAD_BYTES: Final = 4 << 30
 _SIZE: Final = re.compile(r"(?<![a-z0-9])(?:\d+x|[ae])?(\d+(?:\.\d+)?)([bm])(?![a-z0-9])")
 _FORMAT: Final = re.compile(rf"(?<![a-z0-9])(?:{QUANTISATION}|gguf|\d{{5}}-of-\d{{5}})(?![a-z0-9])", re.IGNORECASE)
 #: The end of the names of the quantised checkpoints on which QLoRA trains.
@@ -37,7 +39,7 @@ def likeness(model: str, other: str) -> float:
     one, two = _family(model), _family(other)
     if _NO_WRITER.search(one) or _NO_WRITER.search(two):
         return 0.0
-    if (listed := listed_draft(model)) is not None and _entry_of(other) == listed:
+    if (listed := listed_draft(model)) is not None and entry_of(other) == listed:
         return 1.0
     ratio = SequenceMatcher(None, one, two).ratio()
     return ratio if ratio >= _ALIKE and (_brand(one) in two or _brand(two) in one) else 0.0
@@ -72,8 +74,14 @@ def _catalog_stems() -> dict[str, str]:
 
 def listed_draft(model: str) -> CatalogEntry | None:
     """The catalog's draft model for a model's name or path; None if it has none."""
-    entry = _entry_of(model)
+    entry = entry_of(model)
     return next((each for each in catalog() if entry is not None and entry.draft in each.names), None)
+
+
+def listed_head(model: str) -> ListedHead | None:
+    """The catalog's draft head for a model's name or path; None if it has none that may be downloaded unasked."""
+    head = entry.head if (entry := entry_of(model)) else None
+    return head if head is not None and head.size_bytes <= MAX_DOWNLOAD_BYTES else None
 
 
 def beside(model: Path) -> list[Path]:
@@ -158,7 +166,7 @@ def _brand(family: str) -> str:
     return family[:4]
 
 
-def _entry_of(name: str) -> CatalogEntry | None:
+def entry_of(name: str) -> CatalogEntry | None:
     """The catalog's entry whose name is part of this one: publishers of GGUF files add words to both ends."""
     plain = _plain(_stem(name))
     found = (each for each in catalog() if _plain(_stem(each.model)) in plain)

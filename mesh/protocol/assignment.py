@@ -264,6 +264,8 @@ class Assignment:
 
     def computes_like(self, other: Assignment) -> bool:
         """Whether both assignments compute the layers that they have in common in the same way."""
+        if self.last and other.drafting.head_content and not self.drafting.head_content:
+            return False  # a head is loaded with the last layers
         names: tuple[str, ...] = ("epoch", "stage", "stages", "start", "end", "vocabulary", "memory_bytes")
         names += ("onward_bytes_per_s", "onward_s", "draft", "drafts", "tells_held", "spare_bytes", "host_bytes")
         names += ("job", "head", "head_model", "head_content", "member_bytes", "member_spare_bytes")

@@ -12,8 +12,9 @@ from mesh.daemon.host.weights.local_models import LocalModels
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.errors import ModelError, ModelMissing
 from mesh.names.catalog import catalog
-from mesh.names.drafts import billions_of, likeness, listed_draft
-from topology.model import Format, ModelSpec
+from mesh.names.drafts import billions_of, likeness, listed_draft, listed_head
+from mesh.names.shapes import catalog_shape
+from topology.model import DraftHeadSpec, Format, ModelSpec
 
 SPEC = ModelSpec("Qwen3-32B-Q4_K_M", 64, 5120, 64, 8, 128, 25600, 151936, False, "bfloat16", 4096)
 GGUF = replace(SPEC, formats=(Format("q4_k", True, 1, 1, 1, 1),))
@@ -82,6 +83,25 @@ async def test_only_the_catalog_names_downloads_and_only_where_they_are_allowed(
     held = {"b": {"hub": [["Qwen/Qwen3-1.7B", 4 * GB]]}}
     assert await found(search(held), info) == {}
     assert await found(search(held, downloads=True), info) == {"Qwen3-0.6B-GGUF:Q8_0": set()}
+
+
+GPT_OSS = ModelInfo(replace(GGUF, name="unsloth/gpt-oss-120b-GGUF:F16"), Path(), frozenset(), outline="at the hub")
+HEAD = "eagle3-gpt-oss-120b-Q8_0.gguf"
+
+
+async def test_the_catalogs_head_is_a_download_for_a_model_without_one_within_the_limit(monkeypatch):
+    assert await found(search(downloads=True), GPT_OSS) == {HEAD: set()}
+    assert await found(search(), GPT_OSS) == {}
+    with_head = replace(GPT_OSS, spec=replace(GPT_OSS.spec, head=DraftHeadSpec(1, 1, 1, True)))
+    assert await found(search(downloads=True), with_head) == {}
+    monkeypatch.setattr("mesh.names.drafts.MAX_DOWNLOAD_BYTES", GB // 2)
+    assert await found(search(downloads=True), GPT_OSS) == {}
+
+
+def test_every_head_of_the_catalog_may_be_downloaded_and_reads_layers_of_its_model():
+    for entry in (each for each in catalog() if each.head):
+        assert listed_head(entry.model) == listed_head(entry.head.file.rpartition("/")[0]) == entry.head
+        assert max(entry.head.taps, default=1) <= catalog_shape(entry.model).layers
 
 
 async def test_a_trusted_sites_model_is_opened_by_the_root_that_it_is_asked_for(info, monkeypatch):

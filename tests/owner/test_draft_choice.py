@@ -11,7 +11,7 @@ from mesh.daemon.jobs.drafts import DraftCandidate
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.owner.planning import head_choice
+from mesh.daemon.owner.planning import draft_choice, head_choice
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.restart.revival import Revival
 from mesh.daemon.owner.restart.stored import StoredJob
@@ -19,7 +19,7 @@ from mesh.daemon.owner.ring_state import wire_epoch
 from mesh.errors import NO_SOURCE, ModelError, QuotaExceeded, WorkerError
 from mesh.wire.v1 import peer_pb2
 from tests.support.owner.job_fakes import SPEC, NoOtherJobs, World, helpers_here, write_tokenizer
-from topology.model import DraftHeadSpec
+from topology.model import DraftHeadSpec, Format
 
 #: 1.1 billion parameters, 4.3 GB.
 LARGE = replace(SPEC, layers=16, hidden=2048, heads=16, kv_heads=16, head_dim=128, intermediate=8192)
@@ -36,7 +36,10 @@ class Shelf:
         self.download_s = 0.0
 
     async def candidates(self, info):
-        return [DraftCandidate(name, size, size / 4e9, 1.0, frozenset(at)) for name, (size, at) in self.drafts.items()]
+        return [
+            DraftCandidate(name, size, size / 4e9, 1.0, frozenset(at), is_head=name == "head")
+            for name, (size, at) in self.drafts.items()
+        ]
 
     async def heads(self, info):
         return []
@@ -54,6 +57,10 @@ class Shelf:
         await trio.sleep(0.0 if sites else self.download_s)
         if model == "damaged":
             raise ModelError("/secret/damaged is cut short")
+        if model == "head":
+            head = DraftHeadSpec(size, size, 64, True, elements=size // 4)
+            spec = replace(self.model, name=model, head=head, only_head=True)
+            return ModelInfo(spec, self.folder, frozenset(), content=model)
         (path := self.folder / model).mkdir(exist_ok=True)
         with (path / "model.safetensors").open("wb") as file:
             file.truncate(size)
@@ -338,6 +345,65 @@ async def test_the_quota_holds_for_a_draft_model_after_a_restart(tmp_path, autoj
         stored = record_of(running)
     async with restarted(tmp_path, stored, {"small": (100 * MB, at)}) as running:
         assert (running.job.state, running.job.draft_name) == ("ready", "small" if room else "")
+
+
+#: A GGUF file to the choice of heads. The fake sites run it with PyTorch.
+GGUF = replace(LARGE, formats=(Format("q8_0", True, 1, 1, 1, 1),))
+
+
+@pytest.fixture
+def heads_fit(monkeypatch):
+    for module in (draft_choice, head_choice):
+        monkeypatch.setattr(module, "misfit", lambda model, head: "")
+
+
+async def test_a_head_from_the_hub_delays_nothing_and_drafts_once_it_has_come(tmp_path, autojump_clock, heads_fit):
+    async with far_job(tmp_path, {"head": (4 * MB, "")}, model=GGUF, before=slow_hub) as (_, _, running):
+        assert trio.current_time() < 5 and "head may draft" in said(running.job)
+        await trio.sleep(590)
+        assert not running.job.draft_name and running.job.counter == 1
+        await trio.sleep(100)
+        assert (running.job.state, running.job.draft_name, running.job.counter) == ("ready", "head", 2)
+        assert running.info.spec.head.name == "head"
+
+
+async def test_a_head_that_does_not_pay_is_not_sent(tmp_path, autojump_clock, heads_fit):
+    async with far_job(tmp_path, {"head": (900 * MB, "")}, model=GGUF, memory=2720 * MB) as (world, _, running):
+        assigned = {site: list(peer.assigned) for site, peer in world.peers.items()}
+        await trio.sleep(100)
+        assert "head does not draft: it would need more" in said(running.job) and running.job.counter == 1
+        assert assigned == {site: list(peer.assigned) for site, peer in world.peers.items()}
+
+
+async def test_a_checkpoint_is_told_that_its_head_needs_a_gguf_file(tmp_path, autojump_clock):
+    async with far_job(tmp_path, {"head": (4 * MB, "")}) as (_, shelf, running):
+        await trio.sleep(100)
+        assert "head does not draft: it needs the model as a GGUF file" in said(running.job) and not shelf.inspected
+
+
+async def test_a_ring_that_breaks_twice_drops_a_fetched_head_for_good(tmp_path, autojump_clock, heads_fit):
+    async with far_job(tmp_path, {"head": (4 * MB, "")}, model=GGUF) as (world, _, running):
+        await trio.sleep(100)
+        for expected in ("head", ""):
+            failure = peer_pb2.FailureEvent(reason="the worker ended")
+            event = peer_pb2.WorkerEvent(device="cpu0", epoch=wire_epoch(running.job), failure=failure)
+            world.peers[running.job.plan.ring[-1]].report(event)
+            await trio.sleep(60)
+            assert (running.job.state, running.job.draft_name) == ("ready", expected)
+        assert running.job.counter == 4
+
+
+@pytest.mark.parametrize(("at", "epochs"), [("abc", 1), ("", 2), (None, 1)], ids=["at hand", "fetched", "gone"])
+async def test_a_stored_job_keeps_its_layers_with_or_without_its_head(tmp_path, autojump_clock, heads_fit, at, epochs):
+    async with far_job(tmp_path, {"head": (4 * MB, "")}, model=GGUF) as (_, _, running):
+        await trio.sleep(100)
+        running.job.quota_bytes = float("inf")  # as admission sets it
+        stored, before = record_of(running), running.job.counter
+        assert stored.plan.model.head
+    async with restarted(tmp_path, stored, {} if at is None else {"head": (4 * MB, at)}, model=GGUF) as running:
+        job = running.job
+        assert (job.state, job.draft_name, job.counter - before) == ("ready", "" if at is None else "head", epochs)
+        assert job.plan.index == stored.plan.index and bool(said(job)) == (at is not None)
 
 
 FITS_ONE = {"memory": 9000 * MB, "model": replace(LARGE, context=512)}

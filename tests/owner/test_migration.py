@@ -15,6 +15,7 @@ from mesh.daemon.owner.deployment.migration import (
     Migration,
     beside,
     by_device,
+    feeds,
     in_place,
     prepare_migration,
     time_left_s,
@@ -365,6 +366,13 @@ def test_no_intermediate_plan_keeps_a_draft_head_that_the_next_plan_drops():
     after = plan((0, 3, shard("a")), (3, 5, shard("c")), (5, 6, shard("d")))
     assert partial_step(NOW, after, ["c/cpu0"]) is not None
     assert partial_step(now, after, ["c/cpu0"]) is None
+
+
+def test_a_ring_without_taps_feeds_no_new_stage_that_expects_them():
+    after = plan((0, 2, shard("x")), (2, 6, shard("y")))
+    tapping = replace(after, model=replace(after.model, head=DraftHeadSpec(1, 1, 1, True, taps=(1, 4))))
+    loaded = ["x/cpu0", "y/cpu0"]
+    assert feeds(NOW, after, loaded) and not feeds(NOW, tapping, loaded)
 
 
 def test_the_prompts_of_a_backlog_add_up_in_the_time_that_a_ring_needs_to_finish():

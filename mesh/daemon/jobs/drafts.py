@@ -11,7 +11,7 @@ FILES: Final = "files"
 
 
 class DraftCandidate(NamedTuple):
-    """A model that may draft for another, as far as is known without reading it."""
+    """A model or a draft head that may draft for a model, as far as is known without reading it."""
 
     #: A path, a name at the hub, or the name under which another site holds it.
     name: str
@@ -24,13 +24,15 @@ class DraftCandidate(NamedTuple):
     sites: frozenset[str] = frozenset()
     #: See `ModelInfo.is_private`. No job has named it, so it drafts only at this site.
     is_private: bool = False
+    #: Whether it is the catalog's draft head, whose `billions` say nothing.
+    is_head: bool = False
 
 
 class Drafters(Protocol):
     """A site's search for draft models."""
 
     async def candidates(self, info: ModelInfo) -> list[DraftCandidate]:
-        """List the smaller relatives of a model at this site, at others and at the hub, without contacting any."""
+        """List a model's smaller relatives and its head, at this site, at others and at the hub. It contacts none."""
         ...
 
     async def heads(self, info: ModelInfo) -> list[str]:

@@ -20,12 +20,14 @@ from mesh.models.gguf_names import is_gguf, quantisation_of, without_gguf
 from mesh.names.catalog import FULL_BYTES, Q4_BYTES
 from mesh.names.drafts import (
     DOWNLOADED_FORMAT,
+    MAX_DOWNLOAD_BYTES,
     beside,
     billions_of,
     heads_beside,
     is_same_model,
     likeness,
     listed_draft,
+    listed_head,
     source_of,
     weight_bytes,
 )
@@ -38,8 +40,6 @@ logger = logging.getLogger(__name__)
 #: The largest size of a draft model relative to its target. Every draft token reads the draft's weights, so a larger
 #: one hardly pays.
 _SHARE: Final = 0.5
-#: The most that is downloaded from the hub without being asked for.
-MAX_DOWNLOAD_BYTES: Final = 4 << 30
 #: How long another site may take to hash a model, and the pause for gossip to deliver the root hash.
 HASH_S, GOSSIP_S = 300.0, 1.0
 
@@ -49,7 +49,7 @@ class DraftSearch:
 
     `downloads`: whether the hub is a source. `trusted(site)`: whether weights are accepted from a site.
     `ask_to_hash(site, name)` has another site hash its model of that name. `is_published(name)`: whether a user has
-    published a model of that name here.
+    published a model of that name here. `is_outlined(name)`: whether a hub model opens without asking the hub.
     """
 
     def __init__(
@@ -61,7 +61,9 @@ class DraftSearch:
         trusted: Callable[[str], bool],
         ask_to_hash: Callable[[str, str], Awaitable[object]],
         is_published: Callable[[str], bool] = lambda name: False,
+        is_outlined: Callable[[str], bool] = lambda name: False,
     ) -> None:
+        self._is_outlined = is_outlined
         self._is_published = is_published
         self._local = local
         self._names = names
@@ -70,17 +72,23 @@ class DraftSearch:
         self._ask_to_hash = ask_to_hash
 
     async def candidates(self, info: ModelInfo) -> list[DraftCandidate]:
-        """List the models of the same family with at most half the size. Empty if the disk does not answer.
+        """List the models of the same family with at most half the size, and the catalog's draft head.
 
-        Only a private model gets private ones: those beside it, and those in the hub's cache.
+        Only a private model gets private ones: those beside it, and those in the hub's cache. The list is empty if the
+        disk does not answer.
         """
         local, others = self._local, self._others()
         opened = {path: name for path, name in local.opened.items() if local.is_shared(path)}
         cached = {
             name: size for name, size in local.hub.items() if info.is_private or not local.is_private_at_hub(name)
         }
+        whole = [*((local.site, row) for row in local.holdings()[0]["models"] if row["whole"]), *others]
+
+        def look() -> list[DraftCandidate]:
+            return [*self._candidates(info, opened, cached, others), *self._listed_head(info, whole)]
+
         try:
-            return await on_disk(info.path, lambda: self._candidates(info, opened, cached, others))
+            return await on_disk(info.path, look)
         except ModelError as error:
             logger.info("no draft model is looked for: %s", error)
             return []
@@ -148,6 +156,15 @@ class DraftSearch:
         sites = (each for each in self._local.holdings()[1:] if self._trusted(each["site"]))
         return [(each["site"], row) for each in sites for row in each["models"] if row["whole"]]
 
+    def _listed_head(self, info: ModelInfo, whole: Sequence[tuple[str, Mapping[str, Any]]]) -> Iterator[DraftCandidate]:
+        """Yield the catalog's head for a model without one, if this site has fetched it or may. Blocks on disk."""
+        if info.spec.head is not None or (head := listed_head(_called(info))) is None:
+            return
+        sites = frozenset(site for site, row in whole if is_listed_as(row["name"], head.file))
+        is_here = self._local.site in sites and self._is_outlined(head.file)
+        if is_here or self._downloads:
+            yield DraftCandidate(head.file, head.size_bytes, 0.0, sites=sites if is_here else frozenset(), is_head=True)
+
     def _candidates(
         self,
         info: ModelInfo,
@@ -155,8 +172,7 @@ class DraftSearch:
         cached: Mapping[str, int],
         others: Sequence[tuple[str, Mapping[str, Any]]],
     ) -> list[DraftCandidate]:
-        spec, source = info.spec, source_of(Path(info.path))
-        model = source.name if is_gguf(source.name) and not info.outline else spec.name
+        spec, source, model = info.spec, source_of(Path(info.path)), _called(info)
         limit = _SHARE * (weight_bytes(source) or spec.layers * spec.layer_bytes)
         found: dict[str, DraftCandidate] = {}
 
@@ -188,6 +204,12 @@ class DraftSearch:
         for name, size_bytes in _listed(model, gguf=any(each.own for each in spec.formats)) if self._downloads else ():
             add(name, name, size_bytes, set())
         return list(found.values())
+
+
+def _called(info: ModelInfo) -> str:
+    """The name that tells a model's family: that of its GGUF file, if it lies at this site. Blocks on disk."""
+    file = source_of(Path(info.path)).name
+    return file if is_gguf(file) and not info.outline else info.spec.name
 
 
 def _listed(model: str, *, gguf: bool) -> Iterator[tuple[str, int]]:

@@ -139,7 +139,7 @@ class SiteWeights:
         - `beside` finds the models of other sites on this machine.
         - `trust_weights`, `trust_texts`: patterns of site names, see `PeerConfig`.
         - `hub` fetches the outline of a model that is not stored here into the folder `outlines`.
-        - `online`: whether this site may contact the hub. `download_drafts`: also for draft models of its choice.
+        - `online`: whether this site may contact the hub. `download_drafts`: also for draft models and heads.
         - `sharing`: the file of `FileSharing`.
         """
         self.site = site
@@ -187,6 +187,7 @@ class SiteWeights:
             trusted=lambda other: matches(other, trust_weights),
             ask_to_hash=self._ask_to_hash,
             is_published=lambda name: name in self.published,
+            is_outlined=self._is_outlined,
         )
         self._peer: Callable[[str], Remote] | None = None
         self._outlines = outlines

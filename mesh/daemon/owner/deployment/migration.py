@@ -154,9 +154,11 @@ def time_left_s(plan: Plan, requests: Collection[LiveRequest]) -> float:
 def feeds(plan: Plan, following: Plan, loaded: Collection[str]) -> dict[int, ShardChannel]:
     """The channel that brings each stage of `following` its inputs while the ring of `plan` serves, by stage. Pure.
 
-    Only stages whose workers are all newly `loaded` get one.
+    Only stages whose workers are all newly `loaded` get one, and none if the two rings' rows carry other taps.
     """
     found: dict[int, ShardChannel] = {}
+    if len({each.model.head.taps if each.model.head else () for each in (plan, following)}) > 1:
+        return found
     for number, stage in enumerate(following.stages):
         if not all(shard.key in loaded for shard in stage.workers):
             continue

@@ -1,4 +1,7 @@
-"""Implements `draft="auto"`: which draft model pays on a plan, and what it may cost the model itself."""
+"""Implements `draft="auto"`: which draft model pays on a plan, and what it may cost the model itself.
+
+The catalog's draft head is a candidate like a draft model, except that it runs at the last stage.
+"""
 
 from __future__ import annotations
 
@@ -15,16 +18,25 @@ from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView, load_shard, unheard
 from mesh.daemon.jobs.progress import weight_sizes
 from mesh.daemon.owner.deployment.deploy import pack
-from mesh.daemon.owner.planning.drafting import assigned, backend_of, with_draft
+from mesh.daemon.owner.planning.drafting import (
+    assigned,
+    backend_of,
+    runs_drafter,
+    with_inspected_draft,
+    without_absent_head,
+)
+from mesh.daemon.owner.planning.head_choice import misfit
 from mesh.daemon.owner.ring_state import RingState, wire_epoch
 from mesh.errors import MeshError
+from mesh.protocol.assignment import assignments
 from mesh.weights.locate import shown
 from mesh.wire.v1 import peer_pb2
 from topology import Plan, TopologyError
+from topology.draft_head import why_headless
 from topology.draft_model import is_large, objection, seeks_draft_model, worth
-from topology.model import GGML
+from topology.model import GGML, HEAD_CHANCE, ModelSpec
 from topology.placement import may_fetch_draft
-from topology.plan import device_of
+from topology.plan import Shard, device_of
 from topology.search.drafted import assumed_chance, billions, rough_gain
 from topology.snapshot import Snapshot
 
@@ -32,7 +44,7 @@ logger = logging.getLogger(__name__)
 
 #: The most candidates that are inspected at a time: each takes a few seconds.
 _MAX: Final = 2
-_ON_ITS_WAY: Final = "may draft: it is fetched for the first stage while the job serves"
+_ON_ITS_WAY: Final = "may draft: it is fetched while the job serves"
 _IN_THE_LOG: Final = "the owner's log says why"
 #: How often a job looks for a draft model while it serves, and how long an epoch serves before it does.
 _MAX_FETCHES, _SETTLE_S = 3, 2.0
@@ -43,10 +55,8 @@ _MAX_BREAKS: Final = 2
 def ranked(candidates: Iterable[DraftCandidate], plain: Plan, stages: int) -> list[DraftCandidate]:
     """The candidates that may pay on a plan without a draft model, in so many `stages`; the most promising first."""
     size_bytes, target = sum(weight_sizes(plain).values()), billions(plain.model)
-    gains = {
-        each: rough_gain(plain, assumed_chance(each.billions, target), each.size_bytes / size_bytes, stages)
-        for each in candidates
-    }
+    chances = {each: HEAD_CHANCE if each.is_head else assumed_chance(each.billions, target) for each in candidates}
+    gains = {each: rough_gain(plain, chance, each.size_bytes / size_bytes, stages) for each, chance in chances.items()}
     paying = (each for each, gain in gains.items() if gain >= worth(plain, stages))
     # A more distant relative, such as the base model of a tuned one, is right less often.
     return sorted(paying, key=lambda each: (-(gains[each] - 1) * each.likeness, each.name))
@@ -59,6 +69,25 @@ def _can_run(draft: ModelInfo, plan: Plan, snapshot: Snapshot) -> bool:
     if backend_of(draft) == GGML:
         return any(held.startswith(f"{GGML} ") for each in devices for held in each.decoding)
     return any(each.flops for each in devices)
+
+
+def _runner(candidate: DraftCandidate, plan: Plan) -> Shard:
+    """The shard beside which a candidate runs."""
+    return plan.stages[-1 if candidate.is_head else 0].rank0
+
+
+def _wrong_file(candidate: DraftCandidate, draft: ModelInfo, info: ModelInfo) -> str:
+    """Why the file `draft` is not what a job that has not named it may take for a candidate; else empty."""
+    if not candidate.is_head:
+        return "it is a draft head; name it as the draft" if draft.spec.only_head else ""
+    if not draft.spec.only_head:
+        return "it is no draft head"
+    return misfit(info, draft) or ("its file here is not shared; name it as the draft" if draft.is_private else "")
+
+
+def _lacks_gguf(candidate: DraftCandidate, info: ModelInfo) -> bool:
+    """Whether a candidate is a head for the model's GGUF files, and the job runs a checkpoint."""
+    return candidate.is_head and not any(each.own for each in info.spec.formats)
 
 
 class DraftChoice:
@@ -91,8 +120,12 @@ class DraftChoice:
         self._sites: frozenset[str] = frozenset()
         self._attempts = self._breaks = 0
         self._mesh_changed = trio.Event()
-        #: A draft model that has arrived at the first stage's site while the job served, until a plan has it.
+        #: The name of the catalog's head, once the job has tried it.
+        self._head: str | None = None
+        #: The job's model with a draft model or head that has arrived while the job served, until a plan has that.
         self.fetched: ModelInfo | None = None
+        #: Why the model's draft head is left out of all further plans; else empty.
+        self.no_head = ""
 
     def refuse(self, name: str) -> None:
         """Never choose this draft model for the job again."""
@@ -103,26 +136,47 @@ class DraftChoice:
         return info.draft is not None and info.draft.named in self._refused
 
     def note_break(self, info: ModelInfo, plan: Plan) -> None:
-        """Count a failure of the ring that no lost site explains. A draft model that was part of two is refused."""
+        """Count a failure of the ring that no lost site explains. What was chosen to draft in two is refused."""
         if info.draft is not None and plan.model.drafting is not None:
             self._breaks += 1
             if self._breaks >= _MAX_BREAKS:
                 self.refuse(info.draft.named)
+        elif self._has_chosen_head(plan.model):
+            self._breaks += 1
+            if self._breaks >= _MAX_BREAKS:
+                self.no_head = "the ring has failed twice with it"
 
-    async def at_hand(self, info: ModelInfo, plain: Plan) -> tuple[ModelInfo, Plan]:
-        """Add a draft model to a job's first plan, if one pays that lies both here and at the first stage's site.
+    def _has_chosen_head(self, model: ModelSpec) -> bool:
+        return model.head is not None and model.head.name == self._head
+
+    def for_plan(self, info: ModelInfo, plan: Plan) -> ModelInfo:
+        """The model as a new epoch's plan runs it: with what has arrived, and without a chosen head that it lacks."""
+        if self.fetched is not None and runs_drafter(plan, self.fetched):
+            return self.fetched
+        is_dropped = plan.model.head is None and self._has_chosen_head(info.spec)
+        return replace(info, spec=replace(info.spec, head=None)) if is_dropped else info
+
+    def admitting(self, previous: Plan, info: ModelInfo) -> Plan:
+        """A ring's `previous` plan as the planner has to see it, which gives a running job no head that it lacks."""
+        is_new = previous.model.head is None and self._has_chosen_head(info.spec)
+        return replace(previous, model=replace(previous.model, head=info.spec.head)) if is_new else previous
+
+    async def at_hand(self, info: ModelInfo, first: Plan) -> tuple[ModelInfo, Plan]:
+        """Add a draft model to a job's `first` plan, if one pays that lies both here and at the site that would run it.
 
         Returns the model and its plan. Without a draft model the plan's reasons say why, if there was a candidate.
         """
+        plain = without_absent_head(info, first)
         candidates = await self._candidates(info, plain)
         sites = set(plain.sites) if is_large(plain) else {plain.ring[0]}
         if is_large(plain) and plain.objective == "latency":
             sites.add(self._ring.owner)  # it may become a stage for the drafts' sake
         here = [each for each in candidates if self._ring.owner in each.sites and each.sites & sites]
+        here += [each for each in candidates if _lacks_gguf(each, info) and each not in here]  # to say so at once
         reason, absent = "", [each for each in candidates if each not in here]
         for candidate in here[:_MAX]:
-            found, drafted, problem = await self._tried(info, plain, candidate)
-            if not problem and drafted.ring[0] in candidate.sites:
+            found, drafted, problem = await self._tried(info, plain, candidate, stored=first)
+            if not problem and _runner(candidate, drafted).site in candidate.sites:
                 self._sites = candidate.sites
                 return found, drafted
             absent += [] if problem else [candidate]
@@ -137,7 +191,7 @@ class DraftChoice:
         return is_large(following) and following.ring[0] not in {self._ring.owner, *self._sites, *had}
 
     async def fetch(self, info: ModelInfo, plan: Plan) -> None:
-        """Look for a draft model while a job serves without one, bring it to the first stage's site, and set `fetched`.
+        """Look for a draft model while a job serves without one, bring it to the site that runs it, and set `fetched`.
 
         The job does not notice any of this, nor a failure. A job tries `_MAX_FETCHES` times in its life.
         """
@@ -162,12 +216,12 @@ class DraftChoice:
                 found, drafted, problem = await self._tried(info, await self._make(info), candidate)
                 objections[f"{shown(candidate.name)} {_ON_ITS_WAY}"] = problem
                 if not problem:
-                    await self._send(found, drafted)
+                    await self._send(found, drafted, candidate)
             except (MeshError, TopologyError, OSError) as error:
                 self.refuse(candidate.name)
                 problem = str(error)
             if not problem:
-                self._sites, self.fetched = candidate.sites | {drafted.ring[0]}, found.draft
+                self._sites, self.fetched = candidate.sites | {_runner(candidate, drafted).site}, found
                 self._attempts += 1
                 return
             logger.info("%s does not draft for job %s: %s", shown(candidate.name), self._ring.id, problem)
@@ -178,15 +232,17 @@ class DraftChoice:
             )
             self._ring.amend_plan(replace(now, why=tuple(why)))
 
-    async def _send(self, info: ModelInfo, plan: Plan) -> None:
-        """Have the site of a plan's first stage get the files of its draft model. Raises MeshError."""
-        ring, first, part = self._ring, plan.stages[0].rank0, assigned(info, plan, self._ring)
-        assert part is not None, "the plan was made with the draft model"
+    async def _send(self, info: ModelInfo, plan: Plan, candidate: DraftCandidate) -> None:
+        """Have the site that runs a plan's draft model or head get its files. Raises MeshError."""
+        ring, shard = self._ring, _runner(candidate, plan)
+        own = assignments(plan, job=ring.id, epoch=ring.epoch, model="")[shard.key]
+        part = own.head_file or assigned(info, plan, ring)
+        assert part is not None, "the plan was made with the candidate"
         part = replace(part, epoch=ring.epoch)
         request = peer_pb2.PrepareRequest(
-            job=ring.id, epoch=wire_epoch(ring), device=first.device, assignment=pack(part), workload=FILES
+            job=ring.id, epoch=wire_epoch(ring), device=shard.device, assignment=pack(part), workload=FILES
         )
-        await load_shard(self._view, first.site, request, part, unheard)
+        await load_shard(self._view, shard.site, request, part, unheard)
 
     async def _candidates(self, info: ModelInfo, plain: Plan) -> list[DraftCandidate]:
         constraints = self._ring.wanted
@@ -202,27 +258,38 @@ class DraftChoice:
         may_move = not candidate.is_private or plain.ring[0] == self._ring.owner
         return may_move and is_large(plain) and may_fetch_draft(candidate.sites, self._ring.wanted, self._ring.owner)
 
-    async def _tried(self, info: ModelInfo, plain: Plan, candidate: DraftCandidate) -> tuple[ModelInfo, Plan, str]:
-        """Inspect a candidate and plan with it. Returns the model, the plan, and any objection to them."""
+    async def _tried(
+        self, info: ModelInfo, plain: Plan, candidate: DraftCandidate, stored: Plan | None = None
+    ) -> tuple[ModelInfo, Plan, str]:
+        """Inspect a candidate and plan with it. Returns the model, the plan, and any objection to them.
+
+        A `stored` plan stays if it has the candidate as its head, because the sites have its layers.
+        """
         assert self._drafters is not None, "candidates come from it"
+        if _lacks_gguf(candidate, info):
+            self.refuse(candidate.name)
+            return info, plain, f"it needs the model as a GGUF file, such as {candidate.name.rpartition('/')[0]}"
         try:
-            name = await self._drafters.located(candidate)
-            found = await with_draft(info, name, self._inspector, self._helpers)
-            if found.draft is None:
+            draft = await self._inspector(await self._drafters.located(candidate))
+            if wrong := _wrong_file(candidate, draft, info):
                 self.refuse(candidate.name)
-                return info, plain, "it is a draft head; name it as the draft"
-            found = replace(found, draft=replace(found.draft, named=candidate.name))
-            drafted = await self._make(found)
+                return info, plain, wrong
+            found = await with_inspected_draft(info, draft, candidate.name, self._helpers)
+            if candidate.is_head:
+                self._head = shown(candidate.name)
+            had = stored.model.head if stored and candidate.is_head else None
+            drafted = stored if stored and had and had.content == draft.content else await self._make(found)
         except TopologyError:
             return info, plain, "there is no memory for it"
         except (MeshError, OSError) as error:
             logger.info("%s does not draft for %s: %s", shown(candidate.name), info.spec.name, error)
             self.refuse(candidate.name)
             return info, plain, "it cannot be read, or has another tokenizer"  # the error may name a private path
-        assert found.draft is not None
-        if found.draft.is_private and drafted.model.drafting is None:
+        if found.draft is None and drafted.model.head is None:
+            return info, plain, why_headless(drafted) or "the plan has no place for it"
+        if found.draft and found.draft.is_private and drafted.model.drafting is None:
             return info, plain, f"{self._ring.owner} does not share it; name it as the draft"
-        if not _can_run(found.draft, drafted, self._view.recent()):
+        if found.draft and not _can_run(found.draft, drafted, self._view.recent()):
             return info, plain, f"{drafted.stages[0].rank0.key} lacks its backend"
         return found, drafted, objection(plain, drafted) or self._over_quota(drafted)
 

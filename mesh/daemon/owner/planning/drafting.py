@@ -41,7 +41,11 @@ async def with_draft(info: ModelInfo, name: str, inspector: Inspector, helpers: 
         raise ModelError(f"{info.spec.name}: {info.spec.no_ggml}; run that model, and name this file as its draft")
     if not _lacks(info, name):
         return info
-    draft = await inspector(name)
+    return await with_inspected_draft(info, await inspector(name), name, helpers)
+
+
+async def with_inspected_draft(info: ModelInfo, draft: ModelInfo, name: str, helpers: Helpers) -> ModelInfo:
+    """Add the draft model or head that was inspected as `name`. Raises ModelError if it does not fit."""
     if draft.spec.only_head:
         return await with_head(info, draft, name, helpers)
     await helpers.same_tokens(
@@ -56,16 +60,41 @@ def _lacks(info: ModelInfo, name: str) -> bool:
 
 
 def with_drafts_of(info: ModelInfo, plan: Plan, constraints: Constraints) -> Plan:
-    """Drop a plan's draft model if `info` has none, and say so if the draft that `constraints` name is missing.
+    """Drop a plan's draft model or head if `info` has none, and say so if the draft that `constraints` name is missing.
 
     For plans that were inherited or stored, where the files may be elsewhere. Layers and their memory stay as they are.
     """
     if info.draft is None and (drafting := plan.model.drafting) is not None:
-        predicted = replace(plan.predicted, tokens_per_turn=1.0, drafted_tokens_per_s=plan.predicted.tokens_per_s)
-        why = without_draft_model(plan.why, drafting.name)
-        plan = replace(plan, model=replace(plan.model, drafting=None), predicted=predicted, why=why)
+        plan = _undrafted(plan, replace(plan.model, drafting=None), without_draft_model(plan.why, drafting.name))
+    plan = without_absent_head(info, plan)
     line = f"{shown(constraints.draft_model)} {_UNOPENED}" if _lacks(info, constraints.draft_model) else ""
     return replace(plan, why=(*plan.why, line)) if line and line not in plan.why else plan
+
+
+def without_absent_head(info: ModelInfo, plan: Plan) -> Plan:
+    """Drop a stored plan's head if that has a file of its own, and `info` lacks it."""
+    if info.spec.head is not None or (head := plan.model.head) is None or not head.name:
+        return plan
+    why = tuple(line for line in plan.why if f"the draft head {head.name} " not in line)
+    return _undrafted(plan, replace(plan.model, head=None), why)
+
+
+def _undrafted(plan: Plan, model: ModelSpec, why: tuple[str, ...]) -> Plan:
+    predicted = replace(plan.predicted, tokens_per_turn=1.0, drafted_tokens_per_s=plan.predicted.tokens_per_s)
+    return replace(plan, model=model, predicted=predicted, why=why)
+
+
+def runs_drafter(plan: Plan, info: ModelInfo) -> bool:
+    """Whether a plan has the draft model of `info`, or its head if it has no draft model."""
+    return (plan.model.head if info.draft is None else plan.model.drafting) is not None
+
+
+def is_same_but_chosen_head(stored: ModelInfo, info: ModelInfo, constraints: Constraints) -> bool:
+    """Whether a job's model was opened as it was `stored`, except for a head's file that the job has yet to choose."""
+    spec = stored.spec
+    if spec.head is not None and spec.head.name and not constraints.draft_model:
+        spec = replace(spec, head=None, no_head=info.spec.no_head)
+    return spec == info.spec
 
 
 def is_draft_back(info: ModelInfo, plan: Plan, constraints: Constraints) -> bool:

@@ -28,7 +28,14 @@ from mesh.daemon.owner.dropped import DROPPED, dropped
 from mesh.daemon.owner.listing import ring_index
 from mesh.daemon.owner.planning.capacity import answering, await_rival_owner, priced_devices, withholds_rent
 from mesh.daemon.owner.planning.draft_choice import DraftChoice
-from mesh.daemon.owner.planning.drafting import chance_of, leaks_draft, planned, token_bytes, with_counted_head
+from mesh.daemon.owner.planning.drafting import (
+    chance_of,
+    leaks_draft,
+    planned,
+    runs_drafter,
+    token_bytes,
+    with_counted_head,
+)
 from mesh.daemon.owner.planning.encodings import far_hops, with_former_codes
 from mesh.daemon.owner.planning.estimates import estimate, with_served_layers, with_stores
 from mesh.daemon.owner.planning.first_links import deciding_links, measure, with_near_links_at_best
@@ -143,8 +150,6 @@ class RingPlanner:
         self.outraced = ""
         #: Whether the last plan of `following` is too short for the job's context, or for some of its requests.
         self.is_shortened = False
-        #: Why the model's draft head is left out of all further plans; else empty.
-        self._no_head = ""
         #: The fallbacks that `without_suspect` is trying.
         self._trial: Fallbacks | None = None
         #: The plan for each loss, and the ring that they are for: see `fallback_plans`.
@@ -319,7 +324,8 @@ class RingPlanner:
             return None
         # Each is tried once, in case that it fails for a reason which the planner knows.
         plan = self.fallback_plans.pop(min(covering, key=lambda loss: len(loss.sites)))
-        has_draft = (plan.model.drafting is None) == (info.draft is None) and not (plan.model.head and self._no_head)
+        has_barred_head = plan.model.head and self.drafts.no_head
+        has_draft = (plan.model.drafting is None) == (info.draft is None) and not has_barred_head
         is_usable = (
             has_draft and not (plan.displaces or self.gives_up(plan)) and still_fits(plan, snapshot, ring.wanted)
         )
@@ -564,8 +570,8 @@ class RingPlanner:
         terms: MoveTerms,
     ) -> Plan:
         ring, job = self._ring, self._ring.job
-        if self._no_head:
-            info = replace(info, spec=replace(info.spec, head=None, no_head=self._no_head))
+        if self.drafts.no_head:
+            info = replace(info, spec=replace(info.spec, head=None, no_head=self.drafts.no_head))
         most = self.learning.max_chance
         info = replace(info, spec=with_counted_head(info.spec, self._serving.totals.head_counts, most))
         typical = self.typical
@@ -584,7 +590,7 @@ class RingPlanner:
             planned(info, constraints, min(most, chance_of(info, self._serving.draft_counts))),
             self._fallbacks.constraints(constraints),
             strategy=self._fallbacks.strategy(ring.job.strategy),
-            previous=previous and job.with_redundancy(previous),
+            previous=previous and job.with_redundancy(self.drafts.admitting(previous, info)),
             origin=ring.owner,
             measured=self.learning.measured if terms.is_corrected else None,
             margin=terms.margin,
@@ -833,19 +839,14 @@ class RingPlanner:
         """
         return [] if self._serving.live else sorted(self._preliminary & self._view.recent().calibrated)
 
-    async def with_draft_model(self, info: ModelInfo, draft: ModelInfo) -> Plan | None:
-        """A plan with a draft model that has arrived while the job served; None if there is no place for it."""
+    async def with_fetched_draft(self, fetched: ModelInfo) -> Plan | None:
+        """A plan for `DraftChoice.fetched`; None if there is no place for its draft model or head."""
         try:
-            plan = await self.elsewhere(replace(info, draft=draft), must=False)
+            plan = await self.elsewhere(fetched, must=False)
         except (MeshError, TopologyError) as error:
             logger.info("job %s has no place for its draft model: %s", self._ring.id, error)
             return None
-        return None if plan.model.drafting is None else plan
-
-    def for_plan(self, info: ModelInfo, plan: Plan) -> ModelInfo:
-        """The model as a new epoch's plan runs it: with the draft model that has arrived, if the plan has it."""
-        draft = self.drafts.fetched
-        return info if draft is None or plan.model.drafting is None else replace(info, draft=draft)
+        return plan if runs_drafter(plan, fetched) else None
 
     async def drafted(self, info: ModelInfo, plan: Plan) -> tuple[ModelInfo, Plan]:
         """Add a head or a draft model to a job's first plan, if the constraint `draft` is "auto" and one speeds the job
@@ -864,7 +865,7 @@ class RingPlanner:
         """Plan again if `plan` has the model's draft head, which is left out from now on. Raises TopologyError."""
         if plan.model.head is None:
             return plan
-        self._no_head = why
+        self.drafts.no_head = why
         return await self.plan(info)
 
     async def without_failed_draft(self, info: ModelInfo, plan: Plan, failure: ShardFailed) -> Plan | None:

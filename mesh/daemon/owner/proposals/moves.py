@@ -252,7 +252,7 @@ class Moves:
                 self._propose(alone, cause)
         elif cause == _DRAFT:
             self._planned_draft = draft = self._planning.drafts.fetched
-            drafted = draft and await self._planning.with_draft_model(info, draft)
+            drafted = draft and await self._planning.with_fetched_draft(draft)
             if drafted and (may_move or drafted.index == plan.index):
                 self._propose(drafted, cause)
         elif cause == _LONGER:

@@ -19,7 +19,7 @@ from mesh.daemon.jobs.peers import ClusterView, has_workers
 from mesh.daemon.owner.dropped import dropped
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.capacity import free_units, missing
-from mesh.daemon.owner.planning.drafting import is_draft_back
+from mesh.daemon.owner.planning.drafting import is_draft_back, is_same_but_chosen_head
 from mesh.daemon.owner.planning.estimates import estimate
 from mesh.daemon.owner.restart.stored import StoredJob
 from mesh.daemon.owner.ring_state import WITHOUT_STANDBYS
@@ -120,7 +120,7 @@ class Revival:
         Rule 8 of `topology.weights.rules` says when a job whose plan fits is planned again. Waits for a possible plan.
         """
         stored, constraints = self._stored, runner.ring.job.wanted
-        is_same_model = stored.info is not None and stored.info.spec == info.spec
+        is_same_model = stored.info is not None and is_same_but_chosen_head(stored.info, info, constraints)
         former = replace(stored.plan, displaces=()) if stored.plan is not None and is_same_model else None
         if former is not None:
             runner.woken.expect(former)

@@ -138,7 +138,7 @@ class Preparation:
             return False
         self._moves.note_fetch(candidate)
         try:
-            draft = assigned(context.planning.for_plan(context.model(), plan), plan, ring)
+            draft = assigned(context.planning.drafts.for_plan(context.model(), plan), plan, ring)
             await prefetch_beside(context.view, ring, plan, draft)
         except MeshError as error:
             logger.warning("job %s stays for now although %s: %s", ring.id, candidate.why, error)

@@ -562,7 +562,7 @@ class RingRunner:
             plan, downloaded = await self._admit_first(plan)
         else:
             plan = self.planning.compromised(plan, "", has_served=True)
-        self.info = self.planning.for_plan(self.model, plan)
+        self.info = self.planning.drafts.for_plan(self.model, plan)
         plan = with_drafts_of(self.model, plan, ring.wanted)
         if ring.plan is None:
             plan = self._context.control.deal(plan)

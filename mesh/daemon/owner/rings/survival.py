@@ -74,9 +74,9 @@ class SurvivalWatch:
         self._job = context.job
         self._view = context.view
         self._rings = rings
-        #: The fallback plans, and the id and the placement of the ring that they are for.
+        #: The fallback plans, and the id, the placement and the use of a head of the ring that they are for.
         self._fallbacks: FallbackPlans | None = None
-        self._fallbacks_for: tuple[str, str] | None = None
+        self._fallbacks_for: tuple[str, str, bool] | None = None
         self._positions = 0.0
         self._was_down = False
         #: Most looks find the mesh as it was. A loss of the goal is predicted for its text, and for the recent ones.
@@ -233,11 +233,12 @@ class SurvivalWatch:
     # ---------------------------------------------------------------- fallback plans
 
     def _fallbacks_of(self, lead: RingRunner, copies: SpareCopies) -> FallbackPlans:
-        """The fallback plans of the lead ring, which begin anew when it moves."""
+        """The fallback plans of the lead ring, which begin anew when it moves, or gains or loses a head."""
         assert lead.ring.plan is not None, "only a ring with a plan can fall back"
         index = ring_index(lead.ring.plan)
-        if self._fallbacks is None or self._fallbacks_for != (lead.ring.id, index):
-            self._fallbacks, self._fallbacks_for = FallbackPlans(lead.ring, lead.planning), (lead.ring.id, index)
+        ring = lead.ring.id, index, lead.ring.plan.model.head is not None
+        if self._fallbacks is None or self._fallbacks_for != ring:
+            self._fallbacks, self._fallbacks_for = FallbackPlans(lead.ring, lead.planning), ring
             lead.planning.fallbacks_for = index
             self._fates.clear()
             copies.begin_anew()
