@@ -61,7 +61,7 @@ def catalog_shape(name: str) -> ModelSpec | None:
     Raises ModelError for a known model in a quantisation whose sizes are not known.
     """
     base, quantisation = split_name(name)
-    entry = _entry(base)
+    entry = entry_named(base)
     wanted = untuned(entry.names[0] if entry else base)
     known = next((shape for short, shape in known_shapes().items() if untuned(short) == wanted), None)
     if known is None:
@@ -97,7 +97,8 @@ def _packed_checkpoint(known: KnownShape, name: str, method: Method) -> ModelSpe
     return with_packed_weights(spec, known.architecture, method.quant_method, method.scheme_of)
 
 
-def _entry(name: str) -> CatalogEntry | None:
+def entry_named(name: str) -> CatalogEntry | None:
+    """The catalog's entry with this short name or this repository; None if there is none."""
     if name == last_part(name):
         return entry_called(name)
     return next((entry for entry in catalog() if name.casefold() in (entry.model.lower(), entry.gguf.lower())), None)

@@ -157,3 +157,37 @@ def test_a_named_model_on_a_named_device_slows_with_the_context_as_published(tmp
     for key, cached, decode, prefill in (("empty_context", 0, 58.72, 2444), ("full_context", 32768, 42.76, 1567)):
         published = {"cached_tokens": cached, "tokens_per_s": decode, "prefill_tokens_per_s": prefill}
         assert predicted[key] == pytest.approx(published, rel=0.2)
+
+
+def far_plan(tmp_path, capsys, model, *constraints):
+    """The predictions and the reasons of a plan on three sites with one GPU each, 40 ms apart."""
+    sites = [{"name": name, "devices": ["A100 40GB"]} for name in "abc"]
+    links = [{"from": a, "to": b, "rtt": "40 ms", "bandwidth": "1 Gbit/s"} for a, b in itertools.combinations("abc", 2)]
+    (cluster := tmp_path / "far.json").write_text(json.dumps({"sites": sites, "links": links}))
+    options = [word for each in constraints for word in ("-c", each)]
+    assert main(["plan", model, "--cluster", str(cluster), "--json", *options]) == 0
+    answer = json.loads(capsys.readouterr().out)
+    return answer["predicted"], " ".join(answer["why"])
+
+
+@pytest.mark.parametrize(
+    ("model", "drafter"),
+    [
+        ("gpt-oss:120b", "ggml-org/gpt-oss-120b-GGUF/eagle3-gpt-oss-120b-Q8_0.gguf"),
+        ("glm-4.5-air:Q4_K_M", "ggml-org/GLM-4.5-Air-GGUF/mtp-GLM-4.5-Air-Q4_0.gguf"),
+        ("qwen3.5:27b", "the model's draft head"),
+        ("llama3.3:70b-q4_K_M", "llama3.2:1b-q8_0"),
+    ],
+)
+def test_a_plan_counts_the_drafter_that_a_job_would_get(tmp_path, capsys, model, drafter):
+    predicted, why = far_plan(tmp_path, capsys, model)
+    assert f"peers would draft with {drafter}" in why
+    assert predicted["drafted_tokens_per_s"] > 1.5 * predicted["tokens_per_s"]
+
+
+@pytest.mark.parametrize(
+    ("model", "constraint"),
+    [("gpt-oss:120b", "draft=off"), ("gpt-oss:120b", "trusted_sites=a,b,c"), ("deepseek-r1:70b-q4_K_M", "draft=auto")],
+)
+def test_a_plan_counts_no_drafter_that_a_job_would_not_get(tmp_path, capsys, model, constraint):
+    assert "would draft" not in far_plan(tmp_path, capsys, model, constraint)[1]
