@@ -28,9 +28,9 @@ def _is_far(plan: Plan) -> bool:
     return plan.predicted.network_ms >= _FAR * plan.predicted.token_ms
 
 
-def worth(plain: Plan, stages: int) -> float:
-    """The factor by which a draft model in a ring of so many `stages` has to speed up the plan `plain`."""
-    return WORTH_IN_PIPELINE if max(stages, len(plain.stages)) > 1 and is_large(plain) else WORTH
+def worth(plain: Plan) -> float:
+    """The factor by which a draft model has to speed up the plan `plain`."""
+    return WORTH_IN_PIPELINE if len(plain.stages) > 1 and is_large(plain) else WORTH
 
 
 def seeks_draft_model(plain: Plan, constraints: Constraints) -> bool:
@@ -71,5 +71,5 @@ def crowding(plain: Plan, drafted: Plan) -> str:
 def objection(plain: Plan, drafted: Plan) -> str:
     """Why a job is better off with the plan `plain` than with a draft model and the plan `drafted`; else empty."""
     gain = drafted.predicted.drafted_tokens_per_s / plain.predicted.tokens_per_s
-    pays = gain >= worth(plain, len(drafted.stages))
+    pays = gain >= worth(plain)
     return crowding(plain, drafted) or ("" if pays else f"it would gain only {max(gain - 1, 0):.0%}")

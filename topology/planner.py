@@ -214,7 +214,7 @@ class _Search:
                 raise _refusal(everything, outcome) if self.explain else _no_plan(variant)
             solution, evicted = after_eviction
 
-        # 4. A draft model keeps several stages busy for one stream, so another ring may be quicker with it.
+        # 4. Drafts gain more on some devices than on others, so another ring may be quicker with them.
         if effort is not Effort.IN_PLACE:
             solution = with_quickest_ring(request, solution)
 

@@ -51,7 +51,6 @@ from topology.replan.prefer import already_loaded, already_there, has_cached_par
 from topology.replan.standby import place
 from topology.replan.streams import shifted, streamed_value, substituted
 from topology.search import dtypes
-from topology.search.draft_stages import is_shaped_by_drafts, lengthened, shortened, unsharded
 from topology.search.drafted import arranged, drafted_request_s, quickest
 from topology.search.formats import LEFT_OUT, changed, held_by, preferred
 from topology.search.prefill_split import evened_for_prompts
@@ -502,36 +501,28 @@ def _remedies(request: PlanRequest, search: SiteSearch, previous: Plan, best: Ca
 
 
 def with_quickest_ring(request: PlanRequest, solution: Solution) -> Solution:
-    """Change to the ring that is clearly fastest with drafts, if latency is wanted, with its standbys and price.
+    """Change a first plan to the ring that is clearly fastest with drafts, if latency is wanted, with its standbys.
 
-    A running job only gains or loses stages (`topology.search.draft_stages`), and not while it recovers from a loss.
-    Its shards may become stages once, when its draft model arrives.
+    That ring has more stages only if its devices are faster. Stages would verify several windows of drafts at once, but
+    two equal machines 2 ms apart were measured to gain nothing by it.
     """
     search = solution.search
-    ring = solution.chosen
-    previous = request.previous
+    chosen = solution.chosen
     model = solution.search.model
-    if request.constraints.effective_objective != "latency" or solution.fleet is not None:
+    is_for_one_stream = request.constraints.effective_objective == "latency" and solution.fleet is None
+    if not (is_for_one_stream and model.has_drafter and request.previous is None):
         return solution
     wanted = replace(request.constraints, standbys=len(solution.standbys))
 
     def is_allowed(other: Candidate) -> bool:
+        is_only_longer = len(other.fits) > len(chosen.fits) and other.compute_s * (1 + NOISE) > chosen.compute_s
+        if is_only_longer or _devices(other) > _devices(chosen):
+            return False
         may_draft = model.head is None or may_run_head(len(other.fits), wanted)
         return may_draft and search.may_be_best(other) and any(_completed(search, [other], wanted, request.workers))
 
-    if previous is None and model.has_drafter:
-        # A ring that only adds devices has to gain more, which `lengthened` sees to.
-        others = (
-            candidate for candidate in solution.archive.best if not _devices(candidate) > _devices(solution.chosen)
-        )
-        ring = quickest(ring, [*filter(is_allowed, others), *unsharded(search.assembler, ring, is_allowed)], model)
-        ring = lengthened(search.assembler, ring, is_allowed)
-    elif previous is not None and wanted.rebalance and _devices(ring) == {shard.key for shard in previous.shards}:
-        if model.has_drafter and not previous.model.has_drafter:
-            ring = quickest(ring, unsharded(search.assembler, ring, is_allowed), model)
-        ring = shortened(search.assembler, ring, is_allowed) if is_shaped_by_drafts(previous) else ring
-        ring = lengthened(search.assembler, ring, is_allowed)
-    if ring is solution.chosen:
+    ring = quickest(chosen, filter(is_allowed, solution.archive.best), model)
+    if ring is chosen:
         return solution
     (completed,) = _completed(search, [ring], wanted, request.workers)
     extra = tuple(line for line in solution.extra if line not in solution.ring_reasons)

@@ -1,6 +1,7 @@
 """Measures what a second, equal machine nearby gives one chat, if the planner is only told `min_latency=low`.
 
-    python -m benchmarks.jobs.second_machine MODEL [--rtt-ms MS ...] [--count N] [--tokens N] [--uncalibrated] [--json]
+    python -m benchmarks.jobs.second_machine MODEL [--rtt-ms MS ...] [--count N] [--tokens N] [--uncalibrated]
+        [--llama-library DIR] [--json]
 
 Put a draft model into the folder of the GGUF file `MODEL`. Each site is a network namespace with one thread on a core
 of its own, and their link carries 1 Gbit/s. For each round trip the job is planned anew. The first machine also serves
@@ -44,7 +45,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     lines = [Line(1e9, ms / 1e3, queue_bytes=QUEUE_BYTES) for ms in options.rtt_ms]
     with ending_on_signals(), namespaces(2) as spaces:
         connect(spaces, lines[0])
-        with peers([Place(host(site), spaces.spaces[site]) for site in range(2)], None) as fleet:
+        with peers([Place(host(site), spaces.spaces[site]) for site in range(2)], options.llama_library) as fleet:
             for line in lines:
                 connect(spaces, line)
                 wait_measured(fleet, line, calibrated=not options.uncalibrated)
@@ -112,6 +113,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--count", type=int, default=3, metavar="N", help="turns for each link")
     add("--tokens", type=int, default=40, metavar="N", help="the most tokens of an answer")
     add("--uncalibrated", action="store_true", help="do not wait for calibration, which is slow on a busy machine")
+    add("--llama-library", type=Path, metavar="DIR", help="the peers' llama_library")
     add("--json", action="store_true", help="print the rows as JSON")
     return parser
 

@@ -36,8 +36,7 @@ def with_drafted_rate(plain: Plan, job: ScenarioJob, snapshot: Snapshot) -> Plan
     assert drafter is not None
     must_pay = bool(drafter.name) and not constraints.draft_model  # the planner itself judges a model's own head
     share = drafter.weight_bytes / sum(shard.memory_bytes - shard.spare_bytes for shard in plain.shards)
-    stages = len(plain.stages) + (plain.objective == "latency")
-    if must_pay and rough_gain(plain, drafter.chance, share, stages) < worth(plain, stages):
+    if must_pay and rough_gain(plain, drafter.chance, share) < worth(plain):
         return plain
     try:
         drafted = partition(

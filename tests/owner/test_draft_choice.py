@@ -413,64 +413,12 @@ def near_cpus(world, shelf):
     """Put the sites 10 ms apart, and make a further row cost most of a step."""
     world.rtts_s = dict.fromkeys(world.rtts_s, 0.01)
     world._device = lambda site, real=world._device: replace(real(site), flops={"float32": 3e10})
-    for peer in world.peers.values():
-
-        def beat(steps, peer=peer, real=peer.beat):
-            """Also speak for the worker that a migration starts beside the first."""
-            real(steps)
-            epoch, alive = wire_epoch(world.coordinator.job), peer_pb2.AliveEvent(steps=steps)
-            peer.report(peer_pb2.WorkerEvent(device="cpu0#1", epoch=epoch, alive=alive))
-
-        peer.beat = beat
 
 
-def near_job(folder, at, before=lambda world, shelf: None):
-    """A job that wants the least latency, of a model that fits each of two near sites."""
-
-    def both(world, shelf):
-        near_cpus(world, shelf)
-        before(world, shelf)
-
+@pytest.mark.parametrize("at", ["c", ""], ids=["at hand", "to be fetched"])
+async def test_a_near_site_becomes_no_stage_for_the_sake_of_drafts(tmp_path, autojump_clock, at):
     constraints = {"min_latency": "low", "sites": "a,c", "context": 512}
-    return far_job(folder, {"small": (100 * MB, at)}, before=both, **FITS_ONE, **constraints)
-
-
-@pytest.mark.parametrize("at", ["c", ""], ids=["at hand", "fetched"])
-async def test_a_near_site_becomes_a_stage_for_as_long_as_drafts_are_accepted(tmp_path, autojump_clock, at):
-    async with near_job(tmp_path, at) as (_, _, running):
-        await trio.sleep(100)
-        job = running.job
-        assert (job.plan.ring, job.draft_name, job.counter) == (("c", "a"), "small", 1 if at else 2)
-        for accepted, ring in ((1, ("c", "a")), (0, ("c",))):
-            timings = {"stages": [{"compute_s": 0.05}] * 2, "drafted": accepted, "accepted": accepted}
-            for _ in range(2000):
-                running.rings.lead.serving.passes.add(0.11, 1 + accepted, timings, may_draft=True)
-            await trio.sleep(100)
-            assert (job.state, job.plan.ring) == ("ready", ring)
-
-
-async def test_a_near_site_is_no_stage_if_the_draft_model_does_not_load(tmp_path, autojump_clock):
-    async with near_job(tmp_path, "c", refuse_drafts) as (_, _, running):
-        assert running.job.plan.ring == ("c",) and "could not start with it" in said(running.job)
-
-
-async def test_a_near_site_that_comes_later_becomes_a_stage(tmp_path, autojump_clock):
-    async with near_job(tmp_path, "c", lambda world, shelf: world.drained.add("a")) as (world, _, running):
-        await trio.sleep(30)
-        assert running.job.plan.ring == ("c",)
-        world.drained.clear()
-        await trio.sleep(100)
-        assert running.job.plan.ring == ("c", "a") and running.job.draft_name == "small"
-
-
-@pytest.mark.parametrize("at", ["c", "a", None], ids=["at hand", "fetched", "gone"])
-async def test_a_near_site_stays_a_stage_after_a_restart_if_the_draft_model_comes_back(tmp_path, autojump_clock, at):
-    async with near_job(tmp_path, "c") as (_, _, running):
-        running.job.quota_bytes = float("inf")  # as admission sets it
-        stored = record_of(running)
-    drafts = {"small": (100 * MB, at)} if at else {}
-    async with restarted(tmp_path, stored, drafts, before=near_cpus, **FITS_ONE) as running:
-        for _ in range(0 if at else 200):
-            running.rings.lead.serving.passes.add(0.11, 1, {"stages": [{"compute_s": 0.05}] * 2}, may_draft=True)
-        await trio.sleep(30)
-        assert (running.job.plan.ring, running.job.draft_name) == ((("c", "a"), "small") if at else (("c",), ""))
+    async with far_job(tmp_path, {"small": (100 * MB, at)}, before=near_cpus, **FITS_ONE, **constraints) as parts:
+        await trio.sleep(200)
+        job = parts[-1].job
+        assert (job.state, len(job.plan.ring)) == ("ready", 1)

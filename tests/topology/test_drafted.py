@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import combinations
 
 import pytest
 
@@ -65,3 +66,13 @@ def test_with_drafts_a_slightly_faster_device_does_not_take_nearly_all_layers() 
         return max(stage.end - stage.start for stage in plan.stages)
 
     assert most(SMOL) > 15 >= most(replace(SMOL, drafting=replace(DRAFTING, weight_bytes=20 * MIB)))
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_equal_machines_nearby_become_no_stages_for_the_sake_of_drafts(count):
+    plain = ModelSpec("smol", 24, 2048, 32, 32, 64, 8192, 49152, True, "float16", 512)
+    model = replace(plain, drafting=Drafting("small", 200 << 20, 30, 0.6), beside_bytes=300 << 20)
+    names = "xyz"[:count]
+    rtts_ms = {f"{one}-{other}": 2 for one, other in combinations(names, 2)}
+    snapshot = mesh([site(name, cpu("cpu", 2**33, 40e9)) for name in names], rtts_ms, bandwidth=125e6)
+    assert partition(snapshot, model, {"min_latency": "low"}, strategy="pipeline", origin="x").ring == ("x",)

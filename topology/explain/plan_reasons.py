@@ -46,7 +46,6 @@ GOAL: Final = "survive="
 WOULD_DRAFT: Final = "peers would draft with "
 _RUNS_DRAFT: Final = "also runs the draft model, which takes"
 _NO_SINGLE: Final = "no single device holds the model: "
-_SPLIT: Final = "its stages verify several windows of drafts at once: "
 _SLOWER_DRAFTED: Final = "a shorter pass, but slower with drafts"
 FORCED: Final = "the shape was forced by "
 _FASTER: Final = "a faster plan takes more sites: "
@@ -81,7 +80,7 @@ def why(request: PlanRequest, solution: Solution, displaces: tuple[str, ...] = (
     """All sentences that explain a plan, the most important first."""
     search, chosen = solution.search, solution.chosen
     constraints, network, model = search.constraints, search.network, search.model
-    lines = [_headline(chosen, request.goal), *_split_for_drafts(search, chosen), *_rivals(request, solution)]
+    lines = [_headline(chosen, request.goal), *_rivals(request, solution)]
     lines += [_typical(search, chosen), *_on_other_sites(request, solution)]
     if search.strategy == "tensor_parallelism":
         lines += _tensor_parallelism(search, chosen)
@@ -127,7 +126,7 @@ def why(request: PlanRequest, solution: Solution, displaces: tuple[str, ...] = (
 def main_reason(plan: Plan, strategy: str) -> str:
     """The one reason for a plan's shape that its user needs. `strategy` is the one that was submitted."""
     for line in plan.why:
-        if line.startswith((FORCED, _NO_SINGLE, _SPLIT, _WIDER)):
+        if line.startswith((FORCED, _NO_SINGLE, _WIDER)):
             return line.partition("; ")[0]
     if len(plan.shards) == 1 and plan.objective == "fewest_sites":
         return "it fits on one device, and by default a model uses as few sites as it can"
@@ -224,7 +223,7 @@ def _on_other_sites(request: PlanRequest, solution: Solution) -> Iterator[str]:
 
 def without_draft_model(why: Iterable[str], name: str) -> tuple[str, ...]:
     """A plan's reasons without those that speak of its draft model `name`."""
-    marks = f"{name} drafts: ", _RUNS_DRAFT, _SPLIT, _SLOWER_DRAFTED
+    marks = f"{name} drafts: ", _RUNS_DRAFT, _SLOWER_DRAFTED
     return tuple(line for line in why if not any(mark in line for mark in marks))
 
 
@@ -239,17 +238,6 @@ def _drafts(search: SiteSearch, chosen: Candidate) -> list[str]:
     if len(chosen.sites) > 1 and (whole := _best_single(search)) is not None:
         line += f"; the whole model at {whole.layout} would give {expected(whole, model).tokens_per_s:.3g}"
     return [line]
-
-
-def _split_for_drafts(search: SiteSearch, chosen: Candidate) -> list[str]:
-    """A sentence on why the least latency takes several stages, although one device would have the shorter pass."""
-    model, asked = search.model, search.constraints
-    if not model.has_drafter or len(chosen.fits) == 1 or asked.effective_objective != "latency" or asked.forced:
-        return []
-    if (whole := _best_single(search)) is None or whole.token_s > chosen.token_s:
-        return []
-    own, alone = (expected(each, model).tokens_per_s for each in (chosen, whole))
-    return [f"{_SPLIT}{own:.3g} tokens/s expected, and {alone:.3g} of {whole.layout} alone"] if own > alone else []
 
 
 def _best_single(search: SiteSearch) -> Candidate | None:

@@ -133,13 +133,13 @@ def _real_speed(node: Node, model: ModelSpec) -> float:
     return node.speed * (node.scale if node.format is None else node.format.layer_bytes / model.layer_bytes)
 
 
-def rough_gain(plan: Plan, chance: float, share: float, stages: int) -> float:
+def rough_gain(plan: Plan, chance: float, share: float) -> float:
     """The factor by which a draft model with `share` of the model's bytes would speed up one stream of `plan`.
 
-    The plan's layers are taken to lie in so many even `stages`.
-    It needs no new plan, and errs on the high side: it knows neither the draft model's layers nor its memory.
+    It needs no new plan, and errs on the high side: it takes the stages to be even, and knows neither the draft model's
+    layers nor its memory.
     """
-    predicted = plan.predicted
+    predicted, stages = plan.predicted, len(plan.stages)
     costs = DraftCosts(
         pass_s=predicted.token_ms / 1e3,
         step_s=predicted.compute_ms / 1e3 / stages if stages > 1 else math.inf,

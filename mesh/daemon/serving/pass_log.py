@@ -122,12 +122,6 @@ class PassLog:
         stages = zip(sums.stages_s, sums.collectives_s, strict=True)
         return [StageStep(s / sums.passes, sums.drafts / sums.passes, wait_s / sums.passes) for s, wait_s in stages]
 
-    @property
-    def accepted_share(self) -> float | None:
-        """The share of the tokens that were accepted drafts; None until enough passes were seen."""
-        sums = self.drafted
-        return min(1.0, sums.accepted / max(sums.tokens, 1.0)) if self._counts(sums) else None
-
     def applied(self, plan: Plan) -> Plan:
         """The plan with the measured figures in place of the predicted ones, as far as they are known."""
         has_drafts = plan.model.has_drafter

@@ -52,12 +52,12 @@ _MAX_FETCHES, _SETTLE_S = 3, 2.0
 _MAX_BREAKS: Final = 2
 
 
-def ranked(candidates: Iterable[DraftCandidate], plain: Plan, stages: int) -> list[DraftCandidate]:
-    """The candidates that may pay on a plan without a draft model, in so many `stages`; the most promising first."""
+def ranked(candidates: Iterable[DraftCandidate], plain: Plan) -> list[DraftCandidate]:
+    """The candidates that may pay on a plan without a draft model, the most promising first."""
     size_bytes, target = sum(weight_sizes(plain).values()), billions(plain.model)
     chances = {each: HEAD_CHANCE if each.is_head else assumed_chance(each.billions, target) for each in candidates}
-    gains = {each: rough_gain(plain, chance, each.size_bytes / size_bytes, stages) for each, chance in chances.items()}
-    paying = (each for each, gain in gains.items() if gain >= worth(plain, stages))
+    gains = {each: rough_gain(plain, chance, each.size_bytes / size_bytes) for each, chance in chances.items()}
+    paying = (each for each, gain in gains.items() if gain >= worth(plain))
     # A more distant relative, such as the base model of a tuned one, is right less often.
     return sorted(paying, key=lambda each: (-(gains[each] - 1) * each.likeness, each.name))
 
@@ -119,7 +119,6 @@ class DraftChoice:
         #: The sites that are known to have the files of the chosen draft model.
         self._sites: frozenset[str] = frozenset()
         self._attempts = self._breaks = 0
-        self._mesh_changed = trio.Event()
         #: The name of the catalog's head, once the job has tried it.
         self._head: str | None = None
         #: The job's model with a draft model or head that has arrived while the job served, until a plan has that.
@@ -169,8 +168,6 @@ class DraftChoice:
         plain = without_absent_head(info, first)
         candidates = await self._candidates(info, plain)
         sites = set(plain.sites) if is_large(plain) else {plain.ring[0]}
-        if is_large(plain) and plain.objective == "latency":
-            sites.add(self._ring.owner)  # it may become a stage for the drafts' sake
         here = [each for each in candidates if self._ring.owner in each.sites and each.sites & sites]
         here += [each for each in candidates if _lacks_gguf(each, info) and each not in here]  # to say so at once
         reason, absent = "", [each for each in candidates if each not in here]
@@ -193,20 +190,15 @@ class DraftChoice:
     async def fetch(self, info: ModelInfo, plan: Plan) -> None:
         """Look for a draft model while a job serves without one, bring it to the site that runs it, and set `fetched`.
 
-        The job does not notice any of this, nor a failure. A job tries `_MAX_FETCHES` times in its life.
+        The job does not notice any of this, nor a failure. A job tries once in an epoch, and `_MAX_FETCHES` times
+        in its life.
         """
         self.fetched = None
         if plan.model.drafting is not None or len(self._ring.job.rings) > 1 or not is_large(plan):
             return
-        while self.fetched is None and self._attempts < _MAX_FETCHES:
+        if self._attempts < _MAX_FETCHES:
             await trio.sleep(_SETTLE_S)
-            self._mesh_changed = trio.Event()
             await self._fetch_once(replace(info, draft=None), plan)
-            await self._mesh_changed.wait()  # or until the epoch ends
-
-    def look_again(self) -> None:
-        """Let `fetch` try once more, because the mesh has changed: a draft model may pay with a further device."""
-        self._mesh_changed.set()
 
     async def _fetch_once(self, info: ModelInfo, plan: Plan) -> None:
         candidates = [each for each in await self._candidates(info, plan) if self._may_fetch(each, plan)]
@@ -248,10 +240,8 @@ class DraftChoice:
         constraints = self._ring.wanted
         if self._drafters is None or not seeks_draft_model(plain, constraints):
             return []
-        devices = sum(len(site.devices) for site in self._view.recent().sites)
-        may_grow = plain.objective == "latency" and not constraints.forced and devices > len(plain.stages)
         found = (each for each in await self._drafters.candidates(info) if each.name not in self._refused)
-        return ranked(found, plain, len(plain.stages) + may_grow)
+        return ranked(found, plain)
 
     def _may_fetch(self, candidate: DraftCandidate, plain: Plan) -> bool:
         """Whether a candidate's files may be moved for the job."""

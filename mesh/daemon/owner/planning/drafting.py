@@ -109,12 +109,12 @@ def chance_of(info: ModelInfo, counts: DraftCounts) -> float:
     return _counted(counts, assumed_chance(billions(info.draft.spec), billions(info.spec)))
 
 
-def with_counted_head(spec: ModelSpec, counts: Mapping[str, DraftCounts], most: float = 1.0) -> ModelSpec:
-    """The model with its head's acceptance rate as counted, up to `most`. `counts` are `RequestTotals.head_counts`."""
+def with_counted_head(spec: ModelSpec, counts: Mapping[str, DraftCounts]) -> ModelSpec:
+    """The model with its head's acceptance rate as counted. `counts` are `RequestTotals.head_counts`."""
     if (head := spec.head) is None:
         return spec
     chance = _counted(counts[head.content], head.chance) if head.content in counts else head.chance
-    return replace(spec, head=replace(head, chance=min(most, chance)))
+    return replace(spec, head=replace(head, chance=chance))
 
 
 def _counted(counts: DraftCounts, assumed: float) -> float:

@@ -19,15 +19,12 @@ from mesh.daemon.serving.pace import Pace
 from topology.cache_size import smallest
 from topology.plan import Plan
 from topology.replan.measured import MeasuredRing
-from topology.search.draft_stages import is_shaped_by_drafts
 from topology.snapshot import Snapshot
 
 #: How often at most the plan's figures are replaced: each change goes to the job's watchers and successors.
 AMEND_S: Final = FRESH_S
 #: Passes correct plans only once they are this old. By then a device or a link that has slowed them is known.
 CONFIRM_S: Final = STEADY_S / 3
-#: Drafts are rarely accepted if they give less than this share of the tokens. Each further fall by `_STEP` counts anew.
-_RARE, _STEP = 0.35, 0.05
 
 
 class Learning:
@@ -40,9 +37,7 @@ class Learning:
         #: The measurements that are younger than `CONFIRM_S`, with their times.
         self._unconfirmed: deque[tuple[float, MeasuredRing]] = deque()
         self.links = MetLinks()
-        self._has_compared = self._lacks_drafter = False
-        #: The highest acceptance rate to plan with. Counted rates flatter a drafter, whose doubtful drafts stay unsent.
-        self.max_chance = 1.0
+        self._has_compared = False
 
     @property
     def measured(self) -> MeasuredRing | None:
@@ -92,21 +87,6 @@ class Learning:
     def forget_pace(self) -> None:
         """Measure the pace anew, because a speed has changed. A move must not be judged by a pace from before that."""
         self._serving.forget_pace()
-
-    def drafts_fail(self) -> bool:
-        """Update `max_chance` from a ring that may have stages only for its drafts. Returns whether to plan again."""
-        plan, share = self._ring.plan, self._serving.passes.accepted_share
-        if plan is None or share is None or len(plan.stages) == 1 or not is_shaped_by_drafts(plan):
-            return False
-        if not plan.model.has_drafter:  # its draft model may yet come back, and is not to blame
-            was_told, self._lacks_drafter = self._lacks_drafter, True
-            return not was_told
-        if share < min(_RARE, self.max_chance - _STEP):
-            self.max_chance = share
-            return True
-        if share > _RARE + _STEP:
-            self.max_chance = 1.0
-        return False
 
     def update(self) -> bool:
         """Put the latest measurements into the job's plan. Call it often while the ring serves.

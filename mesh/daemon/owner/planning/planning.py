@@ -572,8 +572,7 @@ class RingPlanner:
         ring, job = self._ring, self._ring.job
         if self.drafts.no_head:
             info = replace(info, spec=replace(info.spec, head=None, no_head=self.drafts.no_head))
-        most = self.learning.max_chance
-        info = replace(info, spec=with_counted_head(info.spec, self._serving.totals.head_counts, most))
+        info = replace(info, spec=with_counted_head(info.spec, self._serving.totals.head_counts))
         typical = self.typical
         clients = {ring.owner, *(site for site, _ in (typical.entries if typical else ()))}
         snapshot = snapshot.with_clients(set(filter(self._view.alive, clients)), self._view.recent())
@@ -587,7 +586,7 @@ class RingPlanner:
         rivals, others = self._goal_rivals() if constraints.survive else ((), ())
         return await self._helpers.plan(
             self.learning.links.applied(snapshot) if ring.is_ready else snapshot,
-            planned(info, constraints, min(most, chance_of(info, self._serving.draft_counts))),
+            planned(info, constraints, chance_of(info, self._serving.draft_counts)),
             self._fallbacks.constraints(constraints),
             strategy=self._fallbacks.strategy(ring.job.strategy),
             previous=previous and job.with_redundancy(self.drafts.admitting(previous, info)),

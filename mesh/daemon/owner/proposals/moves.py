@@ -49,7 +49,6 @@ from topology import Constraints, Plan, TopologyError
 from topology.plan import device_of
 from topology.replan.fit import still_fits
 from topology.replan.keep import TOLERANCE
-from topology.search.draft_stages import is_shaped_by_drafts
 from topology.search.rings.objective import DEFAULT, goal_of
 from topology.survival.losses import shared_domains
 from topology.weights.rules import crawls
@@ -284,14 +283,8 @@ class Moves:
                 self._propose(following, cause)
         elif cause.how == REBALANCING and self._is_possible(plan, following):
             self._propose(following, cause, gain=self._gain(plan, following))
-        else:
-            self._stay(plan)
-            if cause.how == CALIBRATION:
-                ring.amend_plan(plan.judged_as(following))
-
-    def _stay(self, plan: Plan) -> None:
-        if plan.objective == "latency":
-            self._planning.drafts.look_again()
+        elif cause.how == CALIBRATION:
+            ring.amend_plan(plan.judged_as(following))
 
     def _propose(self, plan: Plan, cause: Cause, *, gain: Gain | None = None, gives_up: bool = False) -> None:
         candidate = Candidate(
@@ -363,8 +356,6 @@ class Moves:
         self._suspicions.hold(ring.id, Charge.FAILED_CHANGE, cause.kind.name, now, TICK_S)
         if proposal.is_loading and cause.how != DRAIN:
             self._pending = cause, now
-        elif not (proposal.is_loading or proposal.is_fetching):
-            self._stay(step.candidate.plan)
 
     def _failing(self, plan: Plan) -> frozenset[str]:
         """The devices outside a ring that have lately lost a move's new worker more than once."""
@@ -382,9 +373,6 @@ class Moves:
         if learning.update() and (self._pending is None or self._pending[1] > now + wait_s):
             self._changed_s = now
             self._plan_in(wait_s, Cause("its steps take other times than predicted", REBALANCING))
-        if learning.drafts_fail():
-            self._changed_s = now
-            self._plan_in(0.0, Cause("its drafts are rarely accepted", REBALANCING))
 
     async def _faster_alone(self, info: ModelInfo, plan: Plan) -> Plan | None:
         """The plan on one of the ring's devices, if it is time to compare, and the ring's pace is clearly worse."""
@@ -596,9 +584,6 @@ class Moves:
         """What a move is worth. None if it needs no gain, since it restores lost standbys or unmet constraints."""
         if self._lacks(following) < self._lacks(plan):
             return None
-        old, new = ({shard.key for shard in each.shards} for each in (plan, following))
-        if (new < old and is_shaped_by_drafts(plan)) or (new > old and is_shaped_by_drafts(following)):
-            return None  # the planner has its own margins for that
         pace = self._planning.learning.last_pace
         return Gain(following.predicted.gain, pace, self._pause_s(plan, following), self._stayed_s)
 
