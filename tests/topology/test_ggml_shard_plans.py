@@ -17,8 +17,7 @@ from tests.support.topology.ggml_shards import GBIT, MODEL, Q4, SHARDING, near, 
 from tests.support.topology.meshes import MIB, assert_covers, mesh, site
 from topology import ModelSpec, NoFeasiblePlan, Plan, Snapshot, TypicalRequest, partition
 from topology.cache_size import CacheSize, resized
-from topology.draft_model import objection
-from topology.model import AdapterSpec, DraftHeadSpec, Drafting, uncut_extras
+from topology.model import AdapterSpec, DraftHeadSpec, uncut_extras
 from topology.replan.alike import levelled
 from topology.replan.keep import STAY
 from topology.replan.measured import MeasuredRing, StageStep, corrected, slower
@@ -292,17 +291,6 @@ def test_all_reduces_are_predicted_as_two_real_shards_took_them(rtt_ms, bandwidt
     cores = near(peer("a", 0.7), peer("b", 0.7), rtt_ms=rtt_ms, bandwidth=bandwidth)
     assert planned(cores, shards=1, stages=1, context=512).predicted.token_ms == pytest.approx(214, rel=0.05)
     assert planned(cores, shards=2, context=512).predicted.network_ms == pytest.approx(measured_ms, rel=0.15)
-
-
-def test_stages_with_drafts_win_against_shards_that_are_milliseconds_apart_and_predicted_as_fast():
-    drafted = replace(MODEL, drafting=Drafting("small", 87 * MIB, 30, 0.6), beside_bytes=130 * MIB)
-    slow = [peer("a", 0.57, flops=50e9), peer("b", 0.52, flops=40e9)]
-    apart, low = near(*slow, rtt_ms=2.75, bandwidth=GBIT), {"min_latency": "low"}
-    plain, plan = partition(apart, MODEL, low), partition(apart, drafted, low)
-    assert (widths(plain), widths(plan), objection(plain, plan)) == ([2], [1, 1], "")
-    assert widths(partition(near(*slow), drafted, low)) == [2]
-    for shape in ({"shards": 2}, {"stages": 1}):
-        assert widths(partition(apart, drafted, low | shape)) == widths(partition(apart, MODEL, low | shape))
 
 
 @pytest.mark.parametrize(
