@@ -32,6 +32,7 @@ import platformdirs
 import psutil
 
 from mesh.common.logs import log_for_parent
+from mesh.devices.automatic_build import slow_build
 from mesh.devices.cache import SpeedCache, undisturbed
 from mesh.devices.calibration import Speed, calibrate
 from mesh.devices.device import LocalDevice
@@ -167,7 +168,7 @@ def run(
                 cache.put(key, speed)
             return speed
 
-        return discover(
+        devices = discover(
             parse_specs(specs),
             cpu=processor,
             accelerators=look_for_accelerators,
@@ -175,6 +176,9 @@ def run(
             reserve=reserve,
             measure_group=measure_group if groups else None,
         )
+    if any(local.ggml_device for local in devices):  # the build is a GPU's, and loading it here might crash
+        return devices
+    return [replace(local, slow_build=slow_build()) if local.device.kind == "cpu" else local for local in devices]
 
 
 def _key(found: Hardware, threads: int) -> str:

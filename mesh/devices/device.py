@@ -10,6 +10,16 @@ from topology.snapshot import Device
 
 
 @dataclass(frozen=True, slots=True)
+class SlowBuild:
+    """The installed wheel of llama.cpp, on a CPU for which a peer may compile a faster build."""
+
+    #: Names the loss, and the command that ends it.
+    notice: DeviceNotice
+    #: Why this machine cannot compile now, and what to do about it; empty if it can.
+    obstacle: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class LocalDevice:
     """A device of this site: the planner's `Device`, plus local details such as its torch name and thread count."""
 
@@ -34,6 +44,8 @@ class LocalDevice:
     host_sum_bandwidth: float = 0.0
     #: Names the machine and its GPU or cores, if the device takes so much of them that two such would take turns.
     hardware: str = ""
+    #: Only a CPU has one.
+    slow_build: SlowBuild | None = None
 
     def calibrated(self, now: LocalDevice) -> LocalDevice:
         """This device with the speeds of the newer measurement `now`.

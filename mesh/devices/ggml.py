@@ -2,6 +2,7 @@
 
     python -m mesh.devices.ggml --list
     python -m mesh.devices.ggml [--whole] --try DEVICE
+    python -m mesh.devices.ggml --sample
     python -m mesh.devices.ggml --stops DEVICE
     python -m mesh.devices.ggml --group DEVICE DEVICE...
     python -m mesh.devices.ggml [--whole] THREADS FREE_BYTES DEVICE FORMAT...
@@ -9,7 +10,8 @@
 prints one line of JSON: the library's inventory, figures of `topology.snapshot.Decoding` by format, or {"error": text}
 where there is no llama.cpp that fits. DEVICE is llama.cpp's name, and empty for the CPU.
 `--try` prints {} if the device agrees with the CPU. With `--whole` it gets whole models, and no cut graph.
-`--stops` prints {"seconds": `stops_s`}, and `--group` the two figures of `group_sums`. `ggml_process` calls this.
+`--sample` prints `sample_logits`, `--stops` {"seconds": `stops_s`}, and `--group` the two figures of `group_sums`.
+`ggml_process` calls this.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from functools import partial
 from typing import Any
 
 from mesh.devices import stacks
-from mesh.devices.ggml_trial import try_device
+from mesh.devices.ggml_trial import sample_logits, try_device
 from mesh.errors import MeshError, WorkerError
 from mesh.processes.orphans import end_with_parent
 from mesh.processes.replies import answer
@@ -109,6 +111,8 @@ def _answer(arguments: Sequence[str]) -> object:
         case ["--try", device]:
             try_device(device, whole=whole)
             return {}
+        case ["--sample"]:
+            return sample_logits()
         case ["--stops", device]:
             return {"seconds": stops_s(device, time.perf_counter)}
         case ["--group", *gpus]:

@@ -27,6 +27,11 @@ def listed(build: Path | None = None) -> Inventory:
     return _call(Inventory, "listing its devices", "--list", build=build)
 
 
+def sampled(build: Path | None = None) -> dict[str, list[list[float]]]:
+    """Compute `mesh.devices.ggml_trial.sample_logits` in a subprocess, as `listed` does. Raises WorkerError."""
+    return _call(dict[str, list[list[float]]], "computing tiny models", "--sample", build=build)
+
+
 def needs_whole_models(ggml_device: str) -> bool:
     """Try in subprocesses whether an accelerator computes whole models only. Raises WorkerError if not even those."""
     try:

@@ -12,8 +12,8 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from importlib.metadata import distributions
 from pathlib import Path
 from typing import Final
@@ -61,23 +61,33 @@ def install(build: str, progress: Progress) -> Inventory:
     """
     if build in wheels.RUNTIMES and (problem := cuda.driver_problem(build)):
         raise WorkerError(problem)  # before hundreds of MB are downloaded
-    target = installed_folder()
+    with staged(installed_folder()) as folder:
+        if build == NATIVE:
+            _compile(folder.parent, folder, progress)
+        else:
+            _download(build, folder, progress)
+        with progress("trying it"):
+            return tried(folder, on_gpu=build != NATIVE or (_is_mac() and platform.machine() == "arm64"))
+
+
+@contextmanager
+def staged(target: Path) -> Iterator[Path]:
+    """Yield the path for a new folder, in a hidden one beside `target`. It replaces `target` if the block succeeds.
+
+    Raises ConfigError for any OSError.
+    """
     try:
         target.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=target.parent, prefix=".") as scratch:
-            folder = Path(scratch, "new")
-            if build == NATIVE:
-                _compile(Path(scratch), folder, progress)
-            else:
-                _download(build, folder, progress)
-            with progress("trying it"):
-                inventory = _tried(folder, on_gpu=build != NATIVE or (_is_mac() and platform.machine() == "arm64"))
+            yield (folder := Path(scratch, "new"))
+            for path in filter(Path.is_file, folder.rglob("*")):  # else a power cut may leave empty libraries in use
+                with path.open("rb") as file:
+                    os.fsync(file.fileno())
             if target.exists():
                 target.rename(Path(scratch, "old"))
             folder.rename(target)
     except OSError as error:
         raise ConfigError(f"llama.cpp cannot be installed in {target.parent}: {error.strerror or error}") from None
-    return inventory
 
 
 def remove() -> None:
@@ -103,16 +113,25 @@ def unpack_package(name: str, version: str, sha256: str, folder: Path) -> Path:
     return folder / package
 
 
-def compile_source(source: Path, built: Path) -> Path:
+def compile_source(source: Path, built: Path, share: float = 1.0) -> Path:
     """Compile llama.cpp's tree for this processor in `built`. Returns the folder of its libraries, which may be moved.
 
-    Raises WorkerError.
+    The compilers take that `share` of the cores and of the free memory. Raises WorkerError.
     """
-    jobs = max(1, min(os.cpu_count() or 1, psutil.virtual_memory().available // _COMPILER_BYTES))
+    jobs = max(1, int(share * min(os.process_cpu_count() or 1, psutil.virtual_memory().available // _COMPILER_BYTES)))
     relocatable = _RELOCATABLE_ON_MAC if _is_mac() else _RELOCATABLE
     _run("CMake", "cmake", "-S", source, "-B", built, *_CMAKE_OPTIONS, *relocatable)
     _run("the compiler", "cmake", "--build", built, "--target", "llama", "--parallel", str(jobs))
     return built / "bin"
+
+
+def missing_tools() -> str:
+    """Say how to install the programs that `compile_source` needs; empty if this machine has them."""
+    if all(map(shutil.which, ("cmake", "make"))) and (os.environ.get("CXX") or shutil.which("c++")):
+        return ""
+    how = "`apt install cmake g++ make` or `dnf install cmake gcc-c++ make`"
+    how = "`xcode-select --install` and `brew install cmake`" if _is_mac() else how
+    return f"compiling llama.cpp needs CMake, make and a C++ compiler: run {how}"
 
 
 def _is_mac() -> bool:
@@ -129,18 +148,16 @@ def _download(variant: str, folder: Path, progress: Progress) -> None:
 
 
 def _compile(scratch: Path, folder: Path, progress: Progress) -> None:
-    if not all(map(shutil.which, ("cmake", "make"))) or not (os.environ.get("CXX") or shutil.which("c++")):
-        how = "`apt install cmake g++ make` or `dnf install cmake gcc-c++ make`"
-        how = "`xcode-select --install` and `brew install cmake`" if _is_mac() else how
-        raise WorkerError(f"compiling llama.cpp needs CMake, make and a C++ compiler: run {how}")
+    if missing := missing_tools():
+        raise WorkerError(missing)
     with progress(f"downloading the source of llama.cpp {wheels.RELEASE}"):
         source = download_source(scratch)
     with progress("compiling it for this processor, which takes some minutes"):
         compile_source(source, scratch / "build").rename(folder)
 
 
-def _tried(folder: Path, *, on_gpu: bool) -> Inventory:
-    """Compute with a build in a child process: a driver rejects kernels only at their first use."""
+def tried(folder: Path, *, on_gpu: bool) -> Inventory:
+    """Compute with a build in a child process: a driver rejects kernels only at their first use. Raises WorkerError."""
     from mesh.worker.checks.build_check import fault_in_child  # imports numpy
     from mesh.worker.checks.build_trial import Setup
 

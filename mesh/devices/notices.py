@@ -62,10 +62,10 @@ def hidden_from_ggml(cards: Sequence[Card], inventory: Inventory | None) -> Iter
 def slow_on_cpu(inventory: Inventory | None) -> Iterator[DeviceNotice]:
     """Yield a notice if llama.cpp's build lacks this CPU's instructions for quantised weights.
 
-    That is the case with the wheel for Arm, and with that for x86-64 on a processor with AVX-512.
+    That is the case with the wheel for Arm, and with that for x86-64 on a processor with AVX-512 or VNNI.
     """
     if inventory is not None and (missing := missing_cpu_features(inventory.build)):
-        found = f"this build does not use the processor's {', '.join(missing)}, so quantised models are slower on it"
+        found = f"this build does not use the processor's {', '.join(missing)}, so prompts can take twice as long"
         yield DeviceNotice(LLAMA_CPP, found, "run `mesh kernels native`" if not inventory.gpus else "")
 
 

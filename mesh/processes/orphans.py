@@ -18,13 +18,18 @@ _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36  # linux/prctl.h
 _LOOKS: Final = 100
 
 
-def end_with_parent(poll_s: float = 0.5) -> None:
-    """Exit soon after the process that started this one has ended, however it ended."""
+def end_with_parent(poll_s: float = 0.5, *, group: bool = False) -> None:
+    """Exit soon after the process that started this one has ended, however it ended.
+
+    With `group`, the process group that this process leads ends with it.
+    """
     parent = os.getppid()
 
     def watch() -> None:
         while os.getppid() == parent:
             time.sleep(poll_s)
+        if group:
+            end_session(os.getpid())
         os._exit(1)
 
     threading.Thread(target=watch, name="end-with-parent", daemon=True).start()

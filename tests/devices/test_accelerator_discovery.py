@@ -287,6 +287,19 @@ def test_a_build_that_leaves_out_the_processors_avx512_is_named(monkeypatch):
     assert not list(slow_on_cpu(library(features=("AVX2", "AVX512", "AVX512_VNNI"))))
 
 
+@pytest.mark.parametrize(
+    ("flags", "used", "missing"),
+    [
+        ({"avx_vnni"}, (), ("AVX_VNNI",)),
+        ({"avx512bw"}, (), ("AVX512",)),
+        ({"avx_vnni", "avx512bw", "avx512_vnni"}, ("AVX512", "AVX512_VNNI"), ()),
+    ],
+)
+def test_either_of_vnni_and_avx512_is_missed_unless_the_build_has_a_better_one(monkeypatch, flags, used, missing):
+    monkeypatch.setattr(inventory, "processor_flags", lambda: frozenset({"avx2", *flags}))
+    assert inventory.missing_cpu_features(library(features=("AVX2", *used)).build) == missing
+
+
 def test_free_memory_is_read_once_for_each_pool_that_no_worker_uses(monkeypatch, tmp_path):
     devices = list(site_of([in_torch(), *mac(monkeypatch)], "cuda:0", "mps", "cpu").values())
 

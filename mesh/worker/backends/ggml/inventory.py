@@ -22,7 +22,14 @@ from mesh.worker.backends.ggml.library import Library, library, processor_flags
 _KINDS: Final = {0: "cpu", 1: "gpu", 2: "igpu"}
 _SOFTWARE: Final = ("llvmpipe", "lavapipe", "swiftshader")
 #: The instructions that products of quantised weights need most, on Arm and on x86-64: ggml's name by Linux's.
-_FAST_FEATURES: Final = {"asimddp": "DOTPROD", "i8mm": "MATMUL_INT8", "avx2": "AVX2", "avx512_vnni": "AVX512_VNNI"}
+_FAST_FEATURES: Final = {
+    "asimddp": "DOTPROD",
+    "i8mm": "MATMUL_INT8",
+    "avx2": "AVX2",
+    "avx_vnni": "AVX_VNNI",
+    "avx512bw": "AVX512",
+    "avx512_vnni": "AVX512_VNNI",
+}
 #: The backends whose GPUs form groups. Metal has one GPU, and the others translate whole graphs.
 _GROUPING: Final = ("CUDA", "ROCm", "SYCL", "Vulkan")
 #: Those that sum over more than two GPUs with NCCL, or with AMD's RCCL, if they were built with it.
@@ -88,17 +95,21 @@ class Inventory:
 def inventory() -> Inventory:
     """Return this machine's llama.cpp build and devices. Raises a one-line WorkerError without a compatible build."""
     lib = library()
-    handles = lib.devices()
+    usable = [handle for handle in lib.devices().values() if lib.call.ggml_backend_dev_type(handle) in _KINDS]
+    return Inventory(loaded_build(), tuple(_with_grouping(lib, _describe(lib, handle)) for handle in usable))
+
+
+def loaded_build() -> Build:
+    """Load this machine's llama.cpp, and describe it without opening a device. Raises as `inventory` does."""
+    lib = library()
     registries = map(lib.call.ggml_backend_reg_get, range(lib.call.ggml_backend_reg_count()))
-    build = Build(
+    return Build(
         path=str(lib.path),
         release=wheels.RELEASE if lib.pinned else f"ggml {lib.call.ggml_version().decode()}",
         pinned=lib.pinned,
         backends=tuple(lib.call.ggml_backend_reg_name(each).decode() for each in registries),
-        cpu_features=_features(lib, handles["CPU"]),
+        cpu_features=_features(lib, lib.devices()["CPU"]),
     )
-    usable = [handle for handle in handles.values() if lib.call.ggml_backend_dev_type(handle) in _KINDS]
-    return Inventory(build, tuple(_with_grouping(lib, _describe(lib, handle)) for handle in usable))
 
 
 def is_software(lib: Library, handle: int) -> bool:
@@ -116,6 +127,8 @@ def describe_device(name: str) -> str:
 def missing_cpu_features(build: Build) -> tuple[str, ...]:
     """Return the CPU instruction sets for quantised weights that this processor has but the llama.cpp build omits."""
     flags = processor_flags() or frozenset()
+    if "avx512_vnni" in flags:
+        flags -= {"avx_vnni"}  # ggml prefers the former
     return tuple(name for flag, name in _FAST_FEATURES.items() if flag in flags and name not in build.cpu_features)
 
 

@@ -1,8 +1,8 @@
 """Finds this machine's libllama, loads it through ctypes, and refuses one that does not fit.
 
 The wheel `xllamacpp` links llama.cpp into one module that exports its C functions, so that module is a whole libllama.
-A build that `mesh kernels` has installed comes before it. `MESH_LLAMA_LIBRARY` names any other build, or the folder
-that it was unpacked, built or installed in.
+A build that a peer has compiled by itself comes before it, and one that `mesh kernels` has installed before both.
+`MESH_LLAMA_LIBRARY` names any other build, or the folder that it was unpacked, built or installed in.
 """
 
 from __future__ import annotations
@@ -44,6 +44,8 @@ _FILE_NAME: Final = "libllama.dylib" if platform.system() == "Darwin" else "libl
 #: Where a release's archive, an installation and a source tree keep that file.
 _SUBFOLDERS: Final = ("", "lib", "lib64", "bin", "build/bin")
 _WHEEL_FILE: Final = "xllamacpp*.so"
+#: The folder of the builds that peers have compiled by themselves, beside those of `mesh kernels`.
+_AUTOMATIC: Final = "automatic"
 #: How the names of instructions that a compiler may use begin. Other flags come and go with kernels and microcode.
 _INSTRUCTIONS: Final = ("sse", "avx", "amx", "fma", "f16c", "bmi", "asimd", "sve", "sme", "i8mm", "bf16")
 #: Packages that bring shared libraries which builds of llama.cpp need: OpenMP, CUDA's runtime and cuBLAS, ROCm's.
@@ -173,7 +175,14 @@ class Library:
 @functools.cache
 def library() -> Library:
     """Return this machine's libllama, loaded once. Raises a one-line WorkerError if no compatible one is found."""
-    return Library(_locate())
+    path = _locate()
+    try:
+        return Library(path)
+    except WorkerError:
+        # Nobody has asked for this build, so it must stop no peer, as after a move to a system with an older libc.
+        if _is_automatic(path) and (wheel := _wheel()):
+            return Library(wheel)
+        raise
 
 
 @functools.cache
@@ -228,6 +237,8 @@ def advice() -> str:
         return f"name another in {VARIABLE}, or none for the one of xllamacpp"
     if library_in(installed_folder()):
         return "run `mesh kernels` again, or `mesh kernels --remove`"
+    if _automatic_library():
+        return "run `mesh kernels --remove`, and set `compile_kernels = false`"
     return f"install {wheels.PINNED}, or run `mesh kernels`"
 
 
@@ -236,6 +247,17 @@ def installed_folder() -> Path:
     flags = sorted(flag for flag in processor_flags() or () if flag.startswith(_INSTRUCTIONS))
     name = f"{wheels.RELEASE}-{platform.machine()}-{zlib.crc32(' '.join(flags).encode()):08x}"
     return platformdirs.user_data_path("isthmus", appauthor=False) / "llama.cpp" / name
+
+
+def automatic_folder() -> Path | None:
+    """Where a peer puts the build that it compiles by itself; None unless that would take the pinned wheel's place.
+
+    The name has the wheel's size, so a GPU's wheel that pip installs later is not hidden by a build for the CPU.
+    """
+    installed, wheel = installed_folder(), _wheel()
+    if os.environ.get(VARIABLE) or library_in(installed) or wheel is None or not _is_pinned(wheel):
+        return None
+    return installed.parent / _AUTOMATIC / f"{installed.name}-{wheel.stat().st_size}"
 
 
 def library_in(folder: Path) -> Path | None:
@@ -257,8 +279,8 @@ def processor_flags(cpuinfo: Path = Path("/proc/cpuinfo")) -> frozenset[str] | N
 
 
 def _locate() -> Path:
-    """Find libllama: in `MESH_LLAMA_LIBRARY`, else in `installed_folder`, in the wheel or in Python's prefix (conda).
-    Raises WorkerError.
+    """Find libllama: in `MESH_LLAMA_LIBRARY`, else in `installed_folder`, in `automatic_folder`, in the wheel or in
+    Python's prefix (conda). Raises WorkerError.
     """
     named = os.environ.get(VARIABLE)
     if named:
@@ -267,7 +289,7 @@ def _locate() -> Path:
         if found is None:
             raise WorkerError(f"{path} holds no {_FILE_NAME}; {advice()}")
         return found
-    if found := library_in(installed_folder()):
+    if found := library_in(installed_folder()) or _automatic_library():
         return found
     wheel, lacking = _wheel(), _lacking_flags()
     found = wheel if wheel is not None and not lacking else library_in(Path(sys.prefix))
@@ -285,7 +307,16 @@ def _locate() -> Path:
 
 def _is_pinned(path: Path) -> bool:
     is_wheel = path == _wheel() and _wheel_version().partition("+")[0] == wheels.VERSION
-    return is_wheel or path.is_relative_to(installed_folder())
+    return is_wheel or path.is_relative_to(installed_folder()) or _is_automatic(path)
+
+
+def _automatic_library() -> Path | None:
+    return None if (folder := automatic_folder()) is None else library_in(folder)
+
+
+def _is_automatic(path: Path) -> bool:
+    """Whether this is the automatic build in use, and not one that is named for its trial."""
+    return path.is_relative_to(installed_folder().parent / _AUTOMATIC) and path == _automatic_library()
 
 
 def _lacking_flags() -> list[str]:
