@@ -80,6 +80,7 @@ class Installation:
             "PATH": f"{folder / 'venv' / 'bin'}{os.pathsep}{os.environ['PATH']}",
             "XDG_DATA_HOME": str(folder / "data"),
             "XDG_RUNTIME_DIR": str(folder),
+            "MESH_COMPILE_KERNELS": "false",
         }
 
     def run(self, *words: str | Path, shown: str = "") -> str:

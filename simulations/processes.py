@@ -343,9 +343,12 @@ class Fleet:
 
     @staticmethod
     def _environment() -> dict[str, str]:
-        """The environment without the user's `MESH_*` variables, which would override the configuration."""
+        """The environment without the user's `MESH_*` variables, which would override the configuration.
+
+        No peer compiles llama.cpp. That is set by a variable, because an earlier release refuses a key that it lacks.
+        """
         own = {key: value for key, value in os.environ.items() if not key.startswith("MESH_") or key == VARIABLE}
-        return {**own, "TOKENIZERS_PARALLELISM": "false"}
+        return {**own, "TOKENIZERS_PARALLELISM": "false", "MESH_COMPILE_KERNELS": "false"}
 
     def _own_disk(self, site: str) -> dict[str, str]:
         """The variables that name the folders in which sites of one machine would find each other's models."""

@@ -28,6 +28,8 @@ os.environ.setdefault("OMP_WAIT_POLICY", "passive")
 os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
 # The peers of tests must not ask this machine's logind for an inhibitor or for its logins.
 os.environ["DBUS_SYSTEM_BUS_ADDRESS"] = "unix:path=/dev/null/no-bus"
+# Nor may they download and compile llama.cpp. Tests drop `MESH_*` variables, and sites would remember one.
+os.environ["PIP_NO_INDEX"] = "1"
 #: The same examples in every run, so that a test fails for what was changed.
 #: `--hypothesis-profile=explore` draws others.
 settings.register_profile("explore", deadline=None, suppress_health_check=[HealthCheck.too_slow])

@@ -55,6 +55,7 @@ def isthmus(model: Path, folder: Path, runs: int) -> Iterator[tuple[str, str]]:
     """Measure `mesh run` without a peer and with one, and the memory of that peer's processes while it is idle."""
     listen, http = free_ports(2)
     own = {"MESH_DATA_DIR": str(folder), "MESH_LISTEN": f"127.0.0.1:{listen}", "MESH_HTTP": f"127.0.0.1:{http}"}
+    own["MESH_COMPILE_KERNELS"] = "false"
     mesh = partial(_seconds, *MESH, env={**os.environ, **own, "XDG_CACHE_HOME": str(folder / "cache")})
     ask = partial(mesh, "run", model, QUESTION, "--max-tokens", TOKENS, "--keep-alive", 0)
 

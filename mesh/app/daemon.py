@@ -18,6 +18,7 @@ import trio
 
 from mesh.app.bootstrap import Bootstrap, open_foundation
 from mesh.app.calibration import calibrate_when_idle
+from mesh.app.compiling import Compiler, build_in_child, forbidden
 from mesh.app.control_plane import ControlPlane, Surroundings
 from mesh.app.datadir import DataDir
 from mesh.app.free_memory import follow_free_memory
@@ -279,7 +280,7 @@ def _identity_service(base: Bootstrap, control: ControlPlane, guard: Guard, audi
 
 
 def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, documents: Documents) -> None:
-    """Start the background tasks: link measurement, calibration, relays and messages to the operator."""
+    """Start the background tasks: link measurement, calibration, compiling, relays and messages to the operator."""
     nursery = base.nursery
     nursery.start_soon(control.measuring.run)
     nursery.start_soon(control.relaying.run)
@@ -287,8 +288,13 @@ def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, docu
     nursery.start_soon(documents.keep_journal)
     calibrating = trio.Lock()
 
+    def held_back() -> str:
+        return "while paused" if control.service.is_paused else "on battery" if control.peer.on_battery else ""
+
+    compiler = Compiler(control.load, config.data_dir / ".llama-build", calibrating, held_back, build_in_child)
+
     def is_disturbed() -> bool:
-        is_taken = control.load.busy or control.service.is_paused
+        is_taken = control.load.busy or control.service.is_paused or compiler.is_running
         return is_taken or control.load.activity.would_spoil_calibration(trio.current_time())
 
     async def measure() -> list[LocalDevice]:
@@ -300,6 +306,10 @@ def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, docu
             await calibrate_when_idle(measure, is_disturbed, control.calibrated)
         await base.forks.uses_pytorch.wait()
         if any(local.is_assumed and not local.device.preliminary for local in control.load.devices):
+            await calibrate_when_idle(measure, is_disturbed, control.calibrated)
+
+    async def compile_kernels() -> None:
+        if await compiler.run(forbidden(config)):
             await calibrate_when_idle(measure, is_disturbed, control.calibrated)
 
     async def test_speed(local: LocalDevice, free_bytes: int) -> float | None:
@@ -314,6 +324,7 @@ def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, docu
     if base.nodes is None:
         nursery.start_soon(follow_free_memory, control.load, calibrating)
         nursery.start_soon(calibrate_backends)
+        nursery.start_soon(compile_kernels)
     else:
         nursery.start_soon(_keep_nodes, config, base.nodes, base, control)
     if config.preload is not True:

@@ -246,6 +246,11 @@ class Peer:
             probes=self._config.probes,
         )
 
+    @property
+    def on_battery(self) -> bool:
+        """Whether the machine ran on its battery at the last look."""
+        return self._on_battery
+
     def note_battery(self, on_battery: bool) -> None:
         """Record whether the machine runs on its battery, and publish what follows from that."""
         if on_battery != self._on_battery:

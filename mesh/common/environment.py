@@ -19,7 +19,7 @@ KNOWN = tuple(
         *("trust_weights", "trust_texts", "aliases", "tasks", "task_data", "training"),
         *("resources", "resource_files"),
         *("engine", "nodes", "engine_options", "mdns", "port_mapping", "trusted_fabric", "ucx_dir"),
-        *("weights_rate", "reserve", "llama_library", "enforce_eager", "gpu_groups", "logs"),
+        *("weights_rate", "reserve", "llama_library", "compile_kernels", "enforce_eager", "gpu_groups", "logs"),
         *("inbound", "proxy", "download_drafts", "model_stores", "exclude_interfaces", "price_per_hour"),
         *("sleep_command", "sleep_after_s", "in_use_command", "wake_users", "wake", "budget_per_day", "notice_command"),
     )

@@ -194,7 +194,7 @@ class PeerConfig(BaseSettings):
     emulate: Delays = {}
     #: The backend of channels. "auto" is TCP, or UCX where near ends both have accelerators or RDMA and it is fast.
     transport: Literal["auto", "tcp", "ucx"] = "auto"
-    #: Whether short bursts may measure the bandwidth of this site's links.
+    #: Whether short bursts may measure the bandwidth of this site's links. False also turns `compile_kernels` off.
     probes: bool = True
     #: Whether this site sends, relays and keeps spare copies of weights. By default it does unless it has a price.
     spare_weights: bool | None = None
@@ -259,6 +259,8 @@ class PeerConfig(BaseSettings):
     engine_options: Table = {}
     #: The libllama that workers load. The default is that of xllamacpp.
     llama_library: MaybePlace = None
+    #: Whether the peer compiles llama.cpp in the background if the installed build is slow on this processor.
+    compile_kernels: bool = True
     #: Whether GPUs compute without captured graphs and without FlashAttention.
     enforce_eager: bool = False
     #: Whether llama.cpp may run a machine's like GPUs in one worker (`topology.cost.gpu_groups`).

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from mesh.cli import main
-from mesh.cli.models.chat import note_idle_gpus
+from mesh.cli.models.chat import note_unfit_build
 from mesh.devices import kernels
 from mesh.devices.vendors import VENDORS, cuda, driver_files
 from mesh.errors import WorkerError
@@ -80,7 +80,7 @@ def test_a_driver_that_is_too_old_is_named_before_anything_is_downloaded(monkeyp
     monkeypatch.setattr(cuda, "_query", lambda field: cards)
     monkeypatch.setattr(driver_files, "cards", lambda: [driver_files.Card(VENDORS["cuda"], "", True)])
     monkeypatch.setattr(kernels, "_download", lambda build, folder, progress: asked.append(build) or folder.mkdir())
-    monkeypatch.setattr(kernels, "_tried", lambda folder, on_gpu: SimpleNamespace(gpus=[], devices=[]))
+    monkeypatch.setattr(kernels, "tried", lambda folder, on_gpu: SimpleNamespace(gpus=[], devices=[]))
     assert main(["kernels"]) == 0 and asked == ["vulkan" if needed else "cu128"]
     assert (f"driver {needed} or later" in capsys.readouterr().err) == bool(needed)
 
@@ -120,5 +120,5 @@ def test_a_failed_program_is_quoted_by_its_first_error():
 
 def test_loading_a_model_names_a_gpu_that_llama_cpp_does_not_reach(capsys):
     notices = [["llama.cpp", "no backend", "run `mesh kernels`"], ["amd GPU", "PyTorch does not see it", ""]]
-    note_idle_gpus(SimpleNamespace(status=lambda: {"site": "a", "devices": [{"notices": notices}, {}]}))
+    note_unfit_build(SimpleNamespace(status=lambda: {"site": "a", "devices": [{"notices": notices}, {}]}))
     assert capsys.readouterr().err.endswith("llama.cpp at a: no backend; run `mesh kernels`\n")

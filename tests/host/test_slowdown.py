@@ -151,6 +151,12 @@ def test_calibration_finds_a_device_that_was_slow_from_the_start(shape, prelimin
     assert served(Activity([cpu(preliminary=preliminary)]), seconds, shape) == slowdown
 
 
+def test_a_worker_with_the_former_kernels_is_not_held_to_the_new_calibration():
+    activity = Activity([cpu()])
+    activity.note_new_kernels([replace(middle_stage(1, "cpu", 1), backend="ggml")])
+    assert [served(activity, 6, BATCH), served(activity, 3, model="loaded later")] == [1, 3]
+
+
 def test_a_test_clears_a_device_for_good_whose_model_is_slower_than_forecast():
     activity = Activity([cpu()])
     assert served(activity, 3) == 3 and not activity.would_spoil_calibration(0)

@@ -138,7 +138,7 @@ def run(
             note(f"{model} is an adapter of job {job.id} of {job.last.owner}")
             _talk(job, question, system, {**options, **choice})
             return
-        note_idle_gpus(mesh)
+        note_unfit_build(mesh)
         try:
             with submitting(model, kept=keep):
                 job = mesh.submit(model, strategy, constraints, foreground=not keep)
@@ -202,7 +202,7 @@ def serve(
 
     with Mesh(ensure_peer(peer)) as mesh:
         INTERRUPT.handle_termination()
-        note_idle_gpus(mesh)
+        note_unfit_build(mesh)
         with submitting(model, kept=False):
             job = mesh.submit(model, strategy, parse(constraint or []), name=name, foreground=True)
         note_resolved(model, job)
@@ -219,8 +219,8 @@ def serve(
             drop(job)
 
 
-def note_idle_gpus(mesh: Mesh) -> None:
-    """Say if the peer's llama.cpp does not reach a GPU there, and what to do about it."""
+def note_unfit_build(mesh: Mesh) -> None:
+    """Say if the peer's llama.cpp does not reach a GPU there or is slow on its CPU, and what to do about it."""
     from mesh.devices.notices import LLAMA_CPP
 
     status = mesh.status()

@@ -324,7 +324,9 @@ def accelerators(rows: Sequence[Mapping[str, Any]]) -> list[Finding]:
         found = [Finding(LLAMA_CPP, NOTICE, str(error))]
     notices = [*hidden_from_ggml(cards(), inventory), *slow_on_cpu(inventory)]
     notices += [notice for row in rows for notice in row.get("notices", ())]
-    return list(dict.fromkeys([*found, *(Finding(what, NOTICE, said, advice) for what, said, advice in notices)]))
+    # A running peer's advice comes last, and wins: it knows whether it compiles a faster build.
+    advised = {(what, said): Finding(what, NOTICE, said, advice) for what, said, advice in notices}
+    return list(dict.fromkeys([*found, *advised.values()]))
 
 
 def jax(*, tpu: bool) -> Finding:

@@ -38,6 +38,7 @@ def kernels(
     if remove:
         builds.remove()
         print(f"the llama.cpp that pip installed is used; {_RESTART}")
+        note("a peer compiles a faster one for this CPU, if there is one, unless you set `compile_kernels = false`")
         return
     if sys.platform == "darwin" and build != builds.NATIVE:
         print(

@@ -12,6 +12,7 @@ from mesh.daemon.host.probation import MILD, REMEMBERED_S, Probation
 from mesh.daemon.host.slowdown import CLEAR, NOISE, DeviceSpeed, UsualTimes, part_of
 from mesh.daemon.host.step_forecast import ESTIMATE_DOUBT, forecast
 from mesh.devices.device import LocalDevice
+from mesh.protocol.assignment import Assignment
 from mesh.protocol.work import TimedSteps
 
 #: A site counts as computing for this long after its workers' last step.
@@ -93,6 +94,12 @@ class Activity:
                 if not self._speeds[name].has_slowed:
                     self._clear(name)
             self._devices[name] = local
+
+    def note_new_kernels(self, shards: Iterable[Assignment]) -> None:
+        """Record that these shards' workers keep a slower llama.cpp than the next calibration measures."""
+        parts = [part_of(shard) for shard in shards]
+        for speed in self._speeds.values():
+            speed.drop_forecasts(parts)
 
     def kept_times(self) -> dict[str, KeptTimes]:
         """The usual times of each device that has any."""

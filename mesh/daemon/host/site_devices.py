@@ -94,6 +94,12 @@ class SiteDevices:
         advice = "the job goes on with a worker for each GPU; `gpu_groups = false` keeps later jobs from trying"
         self._add_notice(slot, DeviceNotice(" + ".join((device_of(slot), *shard.members)), found, advice))
 
+    def replace_notice(self, name: str, old: DeviceNotice | None, new: DeviceNotice | None) -> None:
+        """Take one notice from a device, and give it another. Either may be None."""
+        local = self.of(name)
+        kept = tuple(notice for notice in local.notices if notice != old)
+        self._devices[name] = replace(local, notices=(*kept, new) if new else kept)
+
     def _add_notice(self, slot: str, notice: DeviceNotice) -> None:
         local = self.of(slot)
         logger.warning("%s", notice)

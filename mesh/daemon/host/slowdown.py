@@ -110,7 +110,7 @@ class DeviceSpeed:
             }
             for part, times in (usual_times or {}).items()
         }
-        #: The parts whose forecasts a test has refuted.
+        #: The parts whose forecasts a test has refuted, or that have other kernels than calibration.
         self._refuted: set[str] = set()
         self._samples: deque[float] = deque(maxlen=LONG_WINDOW)
 
@@ -189,6 +189,10 @@ class DeviceSpeed:
         if not self.has_slowed:
             blamed = {part for part, kinds in self._parts.items() if any(kind.is_inferred for kind in kinds.values())}
             self._refuted = blamed | (self._refuted & self._parts.keys())
+
+    def drop_forecasts(self, parts: Iterable[str]) -> None:
+        """Judge these parts by their usual times alone."""
+        self._refuted.update(parts)
 
     def reset(self) -> None:
         """Count the device as healthy again, and forget the usual times that were inferred."""
