@@ -19,11 +19,12 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import random
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
 from itertools import pairwise
@@ -37,6 +38,7 @@ import mesh
 from benchmarks.command import command
 from benchmarks.ports import http_cost
 from mesh.cli.tables import table
+from mesh.devices.ggml_process import listed
 from simulations.processes import Fleet, SiteSpec, ending_on_signals, free_ports, wait_converged
 
 FILE = Path(".models/SmolLM2-135M-Instruct.Q4_1.gguf")
@@ -51,15 +53,17 @@ PORT_STREAMS, PORT_TOKENS, PORT_GAP_S = (1, 64), 200, 0.05
 
 
 @contextmanager
-def our_peer(threads: int, clients: int) -> Iterator[str]:
-    """Start a peer that serves the file, and yield its HTTP address."""
+def our_peer(
+    device: str, clients: int, model: Path = FILE, context: int = CONTEXT, settings: Mapping[str, Any] | None = None
+) -> Iterator[str]:
+    """Start a peer that serves a model on one device, and yield its HTTP address."""
     (port,) = free_ports(1)
-    site = SiteSpec("here", (f"cpu,threads={threads}",), settings={"http": f"127.0.0.1:{port}"})
+    site = SiteSpec("here", (device,), settings={"http": f"127.0.0.1:{port}", **(settings or {})})
     with Fleet([site]) as fleet:
         wait_converged(fleet, "here", TIMEOUT_S)
         with mesh.connect(fleet.address("here")) as client:
-            wanted = {"context": CONTEXT, "concurrency": clients, "draft": "off"}
-            client.submit(FILE, "auto", wanted).wait(TIMEOUT_S)
+            wanted = {"context": context, "concurrency": clients, "draft": "off"}
+            client.submit(model, "auto", wanted).wait(TIMEOUT_S)
             yield f"127.0.0.1:{port}"
 
 
@@ -83,20 +87,33 @@ def llama_server(programs: Path | None, threads: int, clients: int) -> Iterator[
 
 
 @contextmanager
-def llama_process(programs: Path | None, model: Path, threads: int, clients: int) -> Iterator[tuple[str, int]]:
+def llama_process(
+    programs: Path | None, model: Path, threads: int, clients: int, context: int = CONTEXT
+) -> Iterator[tuple[str, int]]:
     """Start llama.cpp's server with a model, and yield its address and its process id."""
     (port,) = free_ports(1)
-    positions = CONTEXT * clients
+    positions = context * clients
     given: list[Any] = [sys.executable, "-c", _LIBRARY, model, port, threads, clients, positions]
     if programs is not None:
         given = [programs / "llama-server", "--model", model, "--port", port, "--threads", threads]
         given += ["--threads-batch", threads, "--parallel", clients, "--ctx-size", positions]
-    with subprocess.Popen(list(map(str, given)), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as server:
+    words, env = list(map(str, given)), os.environ | ({} if programs else _own_kernels())
+    with subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=env) as server:
         try:
             trio.run(_answers, port)
             yield f"127.0.0.1:{port}", server.pid
         finally:
             server.terminate()
+
+
+def _own_kernels() -> dict[str, str]:
+    """The variables with which the wheel's server computes in this machine's own build of the same release, if any.
+
+    Only the CPU's kernels are preloaded: the whole libllama brings C++ templates that crash the wheel.
+    """
+    build = listed().build
+    kernels = Path(build.path).with_name("libggml-cpu.so")
+    return {"LD_PRELOAD": str(kernels)} if build.pinned and kernels.exists() else {}
 
 
 async def _answers(port: int) -> None:
@@ -113,7 +130,7 @@ async def _answers(port: int) -> None:
             await trio.sleep(0.1)
 
 
-async def _stream(address: str, prompt: str, tokens: int) -> list[float]:
+async def token_times(address: str, prompt: str | Sequence[int], tokens: int) -> list[float]:
     """When each token's text came, in seconds after the request."""
     host, _, port = address.rpartition(":")
     body = json.dumps({"prompt": prompt, "stream": True, "max_tokens": tokens, "ignore_eos": True, "temperature": 0})
@@ -141,7 +158,7 @@ async def _load(address: str, clients: int, tokens: int, requests: int) -> tuple
     async def client(number: int) -> None:
         for turn in range(requests):
             prompt = f"Letter {number} of year {1900 + turn}. Dear sister, the harbour"
-            answers.append(await _stream(address, prompt, tokens))
+            answers.append(await token_times(address, prompt, tokens))
 
     began = time.perf_counter()
     with trio.fail_after(TIMEOUT_S):
@@ -170,7 +187,7 @@ async def _arrivals(address: str, rate: float, tokens: int) -> tuple[float, list
     chance = random.Random(0)
 
     async def ask(number: int) -> None:
-        answers.append(await _stream(address, f"Letter {number}. Dear sister, the harbour", tokens))
+        answers.append(await token_times(address, f"Letter {number}. Dear sister, the harbour", tokens))
 
     began = time.perf_counter()
     with trio.fail_after(TIMEOUT_S):
@@ -224,7 +241,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         for load in options.rates or options.clients:
             room = ROOM if options.rates else load
             servers = {
-                "isthmus": our_peer(options.threads, room),
+                "isthmus": our_peer(f"cpu,threads={options.threads}", room),
                 "llama-server": llama_server(options.llama_bin, options.threads, room),
             }
             for name, server in servers.items():
