@@ -16,7 +16,8 @@ from topology.cost import whole_stage
 from topology.cost.memory import activation_bytes, copies_bytes
 from topology.cost.weights import head_kv_bytes, kv_by_layer, states_by_layer
 from topology.model import DEFAULT_CONTEXT, GGML, MAX_DRAFTED, WHOLE
-from topology.plan import Elastic, Plan, Shard, Stage, Standby, device_of
+from topology.plan import Elastic, Plan, Shard, Stage, Standby
+from topology.slots import device_of
 from topology.snapshot import Device, Snapshot
 from topology.units import format_bytes
 

@@ -17,16 +17,9 @@ from topology.dictionaries import PlanDict
 from topology.documents import read_document
 from topology.errors import abridged
 from topology.model import GGML, WHOLE, Fractions, ModelSpec, Sharding
+from topology.slots import device_of
 from topology.typical_request import DEFAULT_REQUEST, TypicalRequest
 from topology.versions import DOCUMENT_VERSION, check_version
-
-#: Separates a device's name from the slot number when one job has a second shard on the device: "cpu0#1".
-SLOT = "#"
-
-
-def device_of(slot: str) -> str:
-    """Strip the slot number from a shard's `device`: both "cpu0" and "cpu0#1" give "cpu0"."""
-    return slot.partition(SLOT)[0]
 
 
 @dataclass(frozen=True, slots=True)

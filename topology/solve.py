@@ -41,7 +41,7 @@ from topology.means import (
 )
 from topology.network.network_model import NetworkModel
 from topology.placement import may_run_head
-from topology.plan import Plan, Standby, device_of
+from topology.plan import Plan, Standby
 from topology.plan_request import PlanRequest, Solution
 from topology.replan.inventory import Inventory
 from topology.replan.keep import kept, steadiest, unchanged
@@ -71,6 +71,7 @@ from topology.search.rings.objective import (
 )
 from topology.search.rings.pareto import Archive
 from topology.search.site_search import LISTED_SITES, MAX_WORK, SearchOutcome, SiteSearch
+from topology.slots import device_of
 from topology.snapshot import Snapshot
 from topology.typical_request import DEFAULT_REQUEST
 from topology.weights.rules import is_clearly_sooner, is_stopgap

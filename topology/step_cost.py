@@ -15,8 +15,9 @@ from topology.network.network_model import NetworkModel, Node
 from topology.network.nodes import node_of
 from topology.network.paths import paths_between
 from topology.offload import OffloadCost
-from topology.plan import Shard, Stage, device_of
+from topology.plan import Shard, Stage
 from topology.search.host_experts import offload_cost
+from topology.slots import device_of
 from topology.snapshot import Snapshot
 
 __all__ = ["StageCost", "StepTime", "stage_cost"]

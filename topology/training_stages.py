@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from topology.constraints import CODES
 from topology.model import DTYPE_BYTES, LOGIT_BYTES, ModelSpec
-from topology.plan import device_of
+from topology.slots import device_of
 from topology.snapshot import Device, Link, Snapshot
 
 #: Bytes for each trained number: its value, its first value, its gradient and AdamW's two moments, in float32.

@@ -15,7 +15,7 @@ from mesh.version import PROTOCOL
 from topology.cost.heads import belong, kv_span, whole_groups
 from topology.cost.weights import Share, end_bytes, kv_by_layer, spanned_bytes, weights_by_layer
 from topology.model import DTYPE_BYTES, GGML, JAX, MAX_ADAPTERS, MAX_GROUP, PACKED, state_slots
-from topology.plan import device_of
+from topology.slots import device_of
 
 if TYPE_CHECKING:
     from topology.model import ModelSpec

@@ -15,8 +15,8 @@ from typing import Final
 from simulations.rehearsal import figures
 from simulations.rehearsal.observations import Observations, ObservedJob, ObservedRequest
 from simulations.rehearsal.words import clock_time, listed, span
-from topology.plan import device_of
 from topology.scenario import FaultAction, MeshScenario, TimedFault
+from topology.slots import device_of
 from topology.snapshot import Snapshot
 
 #: For a file without `lose`: when a loss begins, how long it lasts, and how long the run goes on after it at least.

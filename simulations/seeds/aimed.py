@@ -6,7 +6,8 @@ import random
 from typing import Any, Final
 
 from simulations.seeds.faults import FIRST_S, seconds
-from topology.plan import Plan, device_of
+from topology.plan import Plan
+from topology.slots import device_of
 
 _Entry = dict[str, Any]
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from tests.support.tiers import examples
 from tests.support.topology.meshes import TOY, assert_covers, assert_sound, cpu
 from topology import OBJECTIVES, Link, NoFeasiblePlan, Plan, RunningJob, Site, Snapshot, partition
-from topology.plan import device_of
+from topology.slots import device_of
 
 KIB = 1024
 REGIONS = ("eu-west", "eu-north", "us-east")

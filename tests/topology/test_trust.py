@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.topology.meshes import MIB, SMOL, assert_sound, cpu, mesh, site
 from topology import ConstraintError, NoFeasiblePlan, partition
-from topology.plan import SLOT
+from topology.slots import SLOT
 
 #: Two small trusted sites, and large fast ones that would be taken for everything.
 HOME = [site(name, cpu(memory=400 * MIB)) for name in ("home", "lab")]

@@ -106,7 +106,7 @@ def row_cost(model: ModelSpec, context: int, stage: Fit, bandwidth: float) -> Ro
     rows_s = (
         stage.prefill_layer_s - first_row_s - (further * max(scores_s) - max(positions_s)) * attended(model, tokens / 2)
     )
-    offload = stage.offload and stage.offload.cost
+    offload = stage.offload.cost if stage.offload else None
     rows_s -= max(experts_s) * reached_share(model, tokens) + (offload.batch_s(tokens) if offload else 0.0)
     rows_network_s = stage.prefill_layer_network_s - stage.layer_network_s
     gathered_rows = model.vocab - (width(stage.vocabulary[0]) if stage.sharding else 0)

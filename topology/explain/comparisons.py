@@ -10,9 +10,9 @@ from topology.errors import ms
 from topology.model import ModelSpec
 from topology.network.encodings import coded_bytes
 from topology.network.network_model import NetworkModel
-from topology.plan import SLOT
 from topology.search.rings.candidate import Candidate
 from topology.search.rings.pareto import alternatives, figures
+from topology.slots import SLOT
 from topology.units import format_bytes
 
 if TYPE_CHECKING:

@@ -9,9 +9,9 @@ from topology.constraints import Constraints
 from topology.model import DTYPE_BYTES, GGML, ModelSpec
 from topology.network.eligible import WARNING
 from topology.network.nodes import Node, multiplies_packed
-from topology.plan import device_of
 from topology.search.formats import quantised
 from topology.search.rings.candidate import Candidate
+from topology.slots import device_of
 from topology.units import format_bytes
 
 _GGUF: Final = "a GGUF file of this model would stay quantised"

@@ -45,7 +45,7 @@ def assumed_groups(types: Sequence[str], rtt_s: float, bandwidth: float) -> list
         *smaller, largest = (_all_reduce(sheet, gpus, rtt_s, bandwidth) for gpus in range(2, count + 1))
         return GpuGroup(sheet.name, *largest, takes_stages=True, smaller=tuple(smaller))
 
-    return [sheet and group(sheet) for sheet in sheets]
+    return [group(sheet) if sheet else None for sheet in sheets]
 
 
 def in_rounds(gpus: int, round_s: float, bandwidth: float) -> tuple[float, float]:

@@ -15,7 +15,7 @@ from topology.errors import TopologyError
 from topology.model import CALIBRATED, DTYPE_BYTES, GGML, Format, ModelSpec, Sharding, in_float32
 from topology.network.eligible import allowed_device
 from topology.offload import OffloadCost
-from topology.plan import device_of
+from topology.slots import device_of
 from topology.snapshot import MAX_PRICE, Decoding, Device, GpuGroup, Site
 
 #: Bounds of plausible figures: 1 EB of memory, 1 PB/s, 1 ZFLOP/s.

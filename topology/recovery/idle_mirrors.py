@@ -18,13 +18,14 @@ from topology.cost.computing import PREFILL_TOKENS
 from topology.cost.stage import TOKEN_BYTES
 from topology.network.encodings import coded_bytes
 from topology.network.network_model import Node
-from topology.plan import Plan, Stage, Standby, device_of
+from topology.plan import Plan, Stage, Standby
 from topology.recovery.mirror_offer import MirrorOffer
 from topology.replan.keep import STAY
 from topology.replan.standby import fit_alone
 from topology.search.formats import held_by
 from topology.search.rings.assembler import Assembler
 from topology.search.rings.candidate import shards_of
+from topology.slots import device_of
 from topology.snapshot import Snapshot
 from topology.solve import PlanRequest
 from topology.units import format_bytes

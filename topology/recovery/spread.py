@@ -19,12 +19,13 @@ from topology.constraints import Constraints
 from topology.cost.computing import PREFILL_TOKENS
 from topology.cost.stage import POLICIES
 from topology.network.network_model import Group, Node
-from topology.plan import SLOT, Plan, Stage, device_of
+from topology.plan import Plan, Stage
 from topology.replan.inventory import loaded_stages
 from topology.replan.keep import STAY
 from topology.replan.nearby import around
 from topology.search.formats import held_by
 from topology.search.rings.candidate import Candidate
+from topology.slots import SLOT, device_of
 from topology.snapshot import EXCLUSIVE_KINDS
 from topology.solve import PlanRequest, Solution
 from topology.weights.disks import Disks

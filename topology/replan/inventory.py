@@ -7,7 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from topology.model import ModelSpec
-from topology.plan import Plan, Shard, Stage, device_of
+from topology.plan import Plan, Shard, Stage
+from topology.slots import device_of
 from topology.workers import Worker, WorkerState
 
 #: By site, the workers that a ring may take over. They all run the ring's model.

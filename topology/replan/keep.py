@@ -16,7 +16,7 @@ from typing import Final
 from topology.cost.stage import Fit, fit
 from topology.model import GGML, ModelSpec
 from topology.network.network_model import Group, Node
-from topology.plan import SLOT, Plan, Shard, Stage, Standby, device_of
+from topology.plan import Plan, Shard, Stage, Standby
 from topology.replan.cached import following
 from topology.replan.inventory import Inventory, loaded_stages, workers_of
 from topology.replan.loaded import LoadedWeights
@@ -26,6 +26,7 @@ from topology.search.fold import halves
 from topology.search.rings.candidate import Candidate
 from topology.search.rings.objective import sort_key
 from topology.search.site_search import SiteSearch
+from topology.slots import SLOT, device_of
 from topology.weights.disks import Disks
 from topology.weights.estimate import Estimate, time_to_serve
 from topology.weights.rules import (

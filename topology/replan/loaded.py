@@ -8,8 +8,9 @@ from typing import NamedTuple
 
 from topology.cost.weights import Spans, attention_bytes, common_spans, mlp_bytes
 from topology.model import ModelSpec
-from topology.plan import Shard, Stage, device_of
+from topology.plan import Shard, Stage
 from topology.replan.inventory import Inventory, layers_of
+from topology.slots import device_of
 
 
 class Part(NamedTuple):

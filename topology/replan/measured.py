@@ -17,8 +17,9 @@ from topology.constraints import Constraints
 from topology.cost.computing import PREFILL_TOKENS
 from topology.cost.stage import Fit, fit
 from topology.network.network_model import build_network_model
-from topology.plan import Plan, Stage, device_of
+from topology.plan import Plan, Stage
 from topology.search.formats import held_by
+from topology.slots import device_of
 from topology.snapshot import Device, Snapshot
 from topology.typical_request import answer_depth
 

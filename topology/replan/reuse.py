@@ -14,10 +14,11 @@ from typing import Final
 
 from topology.cost.stage import POLICIES
 from topology.network.nodes import Group, Node
-from topology.plan import Shard, Stage, device_of
+from topology.plan import Shard, Stage
 from topology.replan.loaded import LoadedWeights, Part
 from topology.search.rings.candidate import Candidate
 from topology.search.site_search import SiteSearch
+from topology.slots import device_of
 
 #: A ring with more stages than this is tried with only one sharding policy.
 LONG: Final = 32

@@ -18,8 +18,8 @@ from typing import Any, Final
 from topology.errors import ms
 from topology.model import CALLED, DTYPE_BYTES, ModelSpec
 from topology.network.network_model import NetworkModel, Node
-from topology.plan import device_of
 from topology.search.rings.candidate import Candidate
+from topology.slots import device_of
 
 Choice = Mapping[str, str]  # dtypes by `site/device`; the model's own where there is none
 

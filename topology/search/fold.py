@@ -2,7 +2,7 @@
 
 Each stage gets half of the device's memory, because the embedding and the LM head are equally large. If the first
 layers must be there as well (`topology.placement`), the first stage may get more. The second half has a slot number
-in its name (`topology.plan.SLOT`). It adds no price and runs at full speed, because a token is never in both stages at
+in its name (`topology.slots.SLOT`). It adds no price and runs at full speed, because a token is never in both stages at
 once.
 """
 
@@ -14,8 +14,8 @@ from typing import Final
 
 from topology.model import ModelSpec
 from topology.network.network_model import Group, Node
-from topology.plan import SLOT
 from topology.search.groups import GroupLayout, tensor_group
+from topology.slots import SLOT
 from topology.snapshot import EXCLUSIVE_KINDS
 
 #: The shares of memory that are tried for the first stage if it must hold certain layers.

@@ -20,10 +20,11 @@ from topology.errors import ConstraintError
 from topology.model import GGML, JAX, QUANTISED_CACHE, Format, ModelSpec
 from topology.network.eligible import computes
 from topology.placement import placement
-from topology.plan import Plan, device_of
+from topology.plan import Plan
 from topology.search.dtypes import allowed
 from topology.search.rings.candidate import Candidate
 from topology.shapes.jax import JAX_DTYPES
+from topology.slots import device_of
 from topology.snapshot import Device, Snapshot
 
 #: A placeholder format that excludes a device: no device is calibrated in it.

@@ -12,7 +12,8 @@ from typing import Final
 from topology.constraints import DEVICE, REGION
 from topology.network.reach import sole_relays, used_relays
 from topology.network.relays import after_loss
-from topology.plan import Plan, device_of
+from topology.plan import Plan
+from topology.slots import device_of
 from topology.snapshot import Pair, Site, Snapshot
 
 #: The name of the region of all sites that state none.

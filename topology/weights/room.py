@@ -12,7 +12,8 @@ from dataclasses import replace
 from typing import Final
 
 from topology.errors import NoFeasiblePlan
-from topology.plan import Plan, device_of
+from topology.plan import Plan
+from topology.slots import device_of
 from topology.snapshot import Site, Snapshot
 from topology.units import format_bytes
 from topology.weights.disks import Disks

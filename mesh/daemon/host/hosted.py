@@ -16,7 +16,7 @@ from mesh.daemon.jobs.terms import Term, origin_of, term_of
 from mesh.errors import FENCED, WorkerError
 from mesh.protocol.assignment import Assignment
 from mesh.wire.v1 import peer_pb2
-from topology.plan import device_of
+from topology.slots import device_of
 
 Epoch = tuple[int, str]
 

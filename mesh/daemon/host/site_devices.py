@@ -13,7 +13,7 @@ from mesh.devices.vendors.hardware import DeviceNotice
 from mesh.errors import DEVICE_FAULT, PlanError, RequestError, WorkerError
 from mesh.protocol.assignment import Assignment
 from topology.model import GGML
-from topology.plan import device_of
+from topology.slots import device_of
 from topology.snapshot import MAX_SITE_DEVICES
 from topology.units import format_bytes
 

@@ -21,7 +21,7 @@ from mesh.daemon.jobs.peers import ProgressListener
 from mesh.daemon.jobs.progress import LoadStep
 from mesh.errors import PlanError
 from mesh.wire.v1 import peer_pb2
-from topology.plan import device_of
+from topology.slots import device_of
 
 logger = logging.getLogger(__name__)
 

@@ -19,7 +19,7 @@ from mesh.daemon.host.workloads import HostedWorkload, WorkerSlots
 from mesh.daemon.jobs.ids import id_is_of, job_of_ring
 from mesh.errors import MeshError, ModelMissing, RequestError
 from mesh.protocol.assignment import Assignment
-from topology.plan import device_of
+from topology.slots import device_of
 from topology.workers import Worker, WorkerState
 
 

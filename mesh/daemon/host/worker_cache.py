@@ -33,7 +33,7 @@ from mesh.daemon.host.workers import WorkerPool, overlaps
 from mesh.daemon.jobs.ids import job_of_ring
 from mesh.protocol.assignment import Assignment
 from mesh.wire.v1 import peer_pb2
-from topology.plan import device_of
+from topology.slots import device_of
 
 logger = logging.getLogger(__name__)
 

@@ -51,7 +51,7 @@ from mesh.protocol.worker import (
 )
 from mesh.wire.v1 import peer_pb2
 from topology.model import GGML
-from topology.plan import device_of
+from topology.slots import device_of
 from transport.place import BindAddress
 
 #: The timeout between two progress events while loading. Loading may take hours, but no gap is longer than importing

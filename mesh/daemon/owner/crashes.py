@@ -32,7 +32,8 @@ from typing import Final, NamedTuple
 
 from topology.constraints import BACKENDS, PYTORCH, Constraints
 from topology.model import GGML
-from topology.plan import Plan, device_of
+from topology.plan import Plan
+from topology.slots import device_of
 from topology.snapshot import Snapshot
 
 GROUP, KV_CACHE, SHARDS, BACKEND, DEVICE = "group", "kv_cache", "shards", "backend", "device"

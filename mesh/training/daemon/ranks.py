@@ -28,7 +28,7 @@ from mesh.training.daemon.loading import TrainingLoader
 from mesh.training.part import TrainingAssignment
 from mesh.training.sharded.part import DEVICES, RankAssignment, RankSetup
 from mesh.wire.v1 import peer_pb2
-from topology.plan import device_of
+from topology.slots import device_of
 from topology.snapshot import MAX_SITE_DEVICES
 
 #: The command line of a rank's worker.

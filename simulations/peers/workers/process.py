@@ -40,7 +40,7 @@ from simulations.peers.workers.habits import GpuHabits
 from simulations.peers.workers.overheads import WorkerOverheads
 from simulations.peers.workers.page_cache import CACHED_BYTES_PER_S, PageCache
 from topology.model import ModelSpec
-from topology.plan import device_of
+from topology.slots import device_of
 from topology.snapshot import Site
 
 #: A worker that ticks this often at one instant is in an endless loop.

@@ -34,7 +34,7 @@ from mesh.wire.v1 import peer_pb2
 from tests.support.owner.entries import FakeAnyJob, OneJob, Side, caller_of
 from topology.model import ModelSpec
 from topology.network.eligible import SiteLabels
-from topology.plan import device_of
+from topology.slots import device_of
 from topology.snapshot import Device, Link, Site, Snapshot
 from topology.workers import Worker, WorkerState
 

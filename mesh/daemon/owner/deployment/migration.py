@@ -40,7 +40,8 @@ from mesh.errors import MeshError
 from mesh.protocol.assignment import assignments
 from mesh.protocol.stage_changes import extends, lacking
 from topology import Plan
-from topology.plan import SLOT, Shard, Stage, Standby, device_of
+from topology.plan import Shard, Stage, Standby
+from topology.slots import SLOT, device_of
 from topology.weights.estimate import replay_s
 from topology.weights.rules import crawls
 

@@ -6,7 +6,8 @@ from dataclasses import dataclass, field, replace
 
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.errors import MeshError, PlanError
-from topology.plan import Plan, Standby, device_of
+from topology.plan import Plan, Standby
+from topology.slots import device_of
 from topology.workers import Worker, WorkerState
 
 

@@ -16,7 +16,8 @@ from mesh.daemon.owner.ring_state import RingState, wire_epoch
 from mesh.daemon.owner.timing import CALL_S, TICK_S
 from mesh.errors import MeshError
 from mesh.wire.v1 import peer_pb2
-from topology.plan import Plan, device_of
+from topology.plan import Plan
+from topology.slots import device_of
 from topology.survival.losses import site_of
 from topology.workers import WorkerState
 

@@ -36,8 +36,9 @@ from topology.draft_head import why_headless
 from topology.draft_model import is_large, objection, seeks_draft_model, worth
 from topology.model import GGML, HEAD_CHANCE, ModelSpec
 from topology.placement import may_fetch_draft
-from topology.plan import Shard, device_of
+from topology.plan import Shard
 from topology.search.drafted import assumed_chance, billions, rough_gain
+from topology.slots import device_of
 from topology.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from mesh.daemon.jobs.peers import ClusterView
 from topology.errors import TopologyError
 from topology.explain.eviction import RunningJob
-from topology.plan import device_of
+from topology.slots import device_of
 from topology.snapshot import Snapshot
 from topology.units import format_bytes
 

@@ -24,7 +24,7 @@ from mesh.errors import (
     is_fenced,
     is_without_source,
 )
-from topology.plan import device_of
+from topology.slots import device_of
 
 #: After this many failed deployments in a row a job fails, or pauses if it has served.
 MAX_ATTEMPTS = 5

@@ -71,11 +71,12 @@ from topology.explain.plan_reasons import FORCED
 from topology.model import DEFAULT_CONTEXT
 from topology.network.eligible import WARNING, with_members
 from topology.placement import withheld_sites
-from topology.plan import FallbackMemory, device_of
+from topology.plan import FallbackMemory
 from topology.replan.fit import fits as fits_mesh
 from topology.replan.fit import still_fits
 from topology.replan.inventory import loaded_stages
 from topology.replan.keep import NEARLY_BEST, STAY
+from topology.slots import device_of
 from topology.snapshot import Device, Site, Snapshot
 from topology.survival.fallbacks import beside_fallbacks
 from topology.survival.losses import Loss, site_of, without_devices

@@ -11,8 +11,9 @@ from mesh.daemon.owner.planning.inventory import loaded_workers
 from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.daemon.owner.ring_state import RingState
 from mesh.daemon.owner.timing import TICK_S
-from topology.plan import Plan, Stage, device_of
+from topology.plan import Plan, Stage
 from topology.replan.inventory import Inventory, loaded_stages
+from topology.slots import device_of
 from topology.snapshot import Snapshot
 from topology.weights.estimate import Estimate
 from topology.weights.rules import fetches_first, is_clearly_sooner, patience_s

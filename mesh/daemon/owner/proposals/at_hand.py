@@ -19,7 +19,8 @@ from mesh.daemon.owner.decision.candidates import Candidate, Kind
 from mesh.daemon.owner.deployment.deploy import EpochSpec
 from mesh.daemon.owner.deployment.holdings import Holdings
 from mesh.daemon.owner.deployment.outcomes import DeployFailure, Failure, PlanChange, RingLoss, StaleHoldings
-from topology.plan import Plan, device_of
+from topology.plan import Plan
+from topology.slots import device_of
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from mesh.daemon.owner.decision.move_rules import FACTOR, steady_s
 from mesh.daemon.owner.timing import MEMORY_S, STEADY_S
 from topology import Plan
 from topology.cost.stage import WIRED_RTT_S
-from topology.plan import device_of
+from topology.slots import device_of
 from topology.snapshot import Snapshot
 
 #: Shorter round trips count as equal: a busy daemon adds as much.

@@ -46,10 +46,10 @@ from mesh.daemon.owner.timing import FRESH_S, RETRY_S, STEADY_S, TICK_S
 from mesh.daemon.serving.pass_log import MIN_S
 from mesh.errors import MeshError
 from topology import Constraints, Plan, TopologyError
-from topology.plan import device_of
 from topology.replan.fit import still_fits
 from topology.replan.keep import TOLERANCE
 from topology.search.rings.objective import DEFAULT, goal_of
+from topology.slots import device_of
 from topology.survival.losses import shared_domains
 from topology.weights.rules import crawls
 from topology.workers import WorkerState

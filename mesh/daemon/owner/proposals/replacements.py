@@ -29,7 +29,7 @@ from mesh.daemon.owner.proposals.woken import WokenPlans
 from mesh.daemon.owner.timing import AGAIN_S, GOSSIP_S, STEADY_S, TICK_S
 from mesh.errors import REPLACED, MeshError, ModelError, PlanError, is_without_source
 from topology import TopologyError
-from topology.plan import device_of
+from topology.slots import device_of
 from topology.snapshot import Snapshot
 from topology.survival.losses import site_of
 from topology.weights.rules import is_much_sooner, may_rival

@@ -9,7 +9,8 @@ from typing import NamedTuple
 from mesh.daemon.owner.decision.move_rules import TRIAL_S, has_lost, is_slower, shunned_s
 from mesh.daemon.owner.state.speed import slow_devices
 from mesh.daemon.serving.pace import WINDOWS, Pace
-from topology.plan import Plan, device_of
+from topology.plan import Plan
+from topology.slots import device_of
 from topology.snapshot import Snapshot
 
 

@@ -37,7 +37,8 @@ from mesh.daemon.owner.proposals.ring_context import RingContext
 from mesh.daemon.owner.recovery import Recovery
 from mesh.errors import DeadlineExceeded, PeerUnreachable, PlanError, WorkerError, is_device_fault, is_without_source
 from mesh.protocol.job_states import JobState
-from topology.plan import Plan, device_of
+from topology.plan import Plan
+from topology.slots import device_of
 
 logger = logging.getLogger(__name__)
 

@@ -20,7 +20,8 @@ from mesh.errors import MeshError
 from mesh.protocol.job_states import JobState
 from mesh.protocol.limits import MAX_TOKENS
 from mesh.wire.v1 import peer_pb2
-from topology.plan import Plan, device_of
+from topology.plan import Plan
+from topology.slots import device_of
 
 logger = logging.getLogger(__name__)
 

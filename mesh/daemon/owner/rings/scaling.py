@@ -27,7 +27,7 @@ from mesh.daemon.owner.rings.job_rings import JobRings
 from mesh.daemon.owner.timing import AGAIN_S, STEADY_S, TICK_S
 from mesh.errors import MeshError, PlanError, QuotaExceeded
 from topology import Plan
-from topology.plan import device_of
+from topology.slots import device_of
 from topology.units import format_duration
 from topology.weights.rules import replica_may_fetch
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from mesh.errors import MeshError, is_device_fault
 from mesh.wire.v1 import peer_pb2
-from topology.plan import device_of
+from topology.slots import device_of
 
 
 @dataclass

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 
-from topology.plan import Plan, device_of
+from topology.plan import Plan
+from topology.slots import device_of
 from topology.snapshot import Snapshot
 
 
