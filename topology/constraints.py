@@ -33,6 +33,7 @@
 | `auto_mirror` | true or false | the field that `mirror` = false sets to false; default true |
 | `replicas` | integer >= 1, or "auto" | rings of the model, over which requests are split; "auto": as many as help the objective. Default: one, unless `survive` needs more, and with objective "throughput" several on a mesh so large that one ring cannot keep it busy |
 | `max_replicas` | integer >= 1 | the job gains rings up to this number while requests queue and devices are idle, and loses them with the load. Default: none, and 8 for a model that `mesh run` or a request has loaded |
+| `prefiller` | true or false | a vacant device at another site may compute the first layers of long prompts, while the ring computes the others; default true; see `topology.prefillers` |
 | `disk_cache` | true or false | the prefix cache has a tier on the sites' disks; default true |
 | `spare_weights` | true or false | sites fetch in the background the layers that they would need after the loss of a site. Default: for a job over several sites, and where `survive` needs them; see `topology.weights.rules` |
 | `rebalance` | true or false | a running job moves when another place has become clearly better; default true |
@@ -147,6 +148,7 @@ class Constraints:
     spare_weights: bool | None = None
     survive: str | None = None
     max_pause_s: float = DEFAULT_PAUSE_S
+    prefiller: bool = True
 
     def __post_init__(self) -> None:
         """Validate all fields, so that instances built in code obey the same rules as parsed ones.
@@ -337,6 +339,7 @@ _CHECKS: Final[dict[str, Check]] = {
     "auto_mirror": checks.flag,
     "rebalance": checks.flag,
     "disk_cache": checks.flag,
+    "prefiller": checks.flag,
     "replicas": checks.replicas,
     "max_replicas": checks.count,
     "priority": checks.between(*PRIORITIES),

@@ -54,6 +54,7 @@ class ConstraintsDict(TypedDict, total=False):
     spare_weights: bool
     survive: str
     max_pause_s: float
+    prefiller: bool
 
 
 class ExtrasDict(TypedDict):
@@ -297,6 +298,27 @@ class StandbyDict(TypedDict):
     spare_bytes: int
 
 
+class PrefillTimesDict(TypedDict):
+    """The fields of `topology.cost.prefiller.PrefillTimes`."""
+
+    prefiller_s: float
+    link_s: float
+    ring_s: float
+    alone_s: float
+    rtt_s: float
+    states_s: float
+    step_rows: float
+
+
+class PrefillerDict(TypedDict):
+    """The fields of `topology.plan.Prefiller`."""
+
+    shard: ShardDict
+    end: int
+    times: PrefillTimesDict
+    saved_ms: float
+
+
 class ReplicaDict(TypedDict):
     """The fields of `topology.plan.Replica`."""
 
@@ -381,6 +403,7 @@ class PlanDict(TypedDict):
     elastic: ElasticDict | None
     typical: TypicalRequestDict
     redundancy: RedundancyDict | None
+    prefiller: PrefillerDict | None
     ring: list[str]
     sites: list[str]
     index: str

@@ -22,10 +22,10 @@ Rules:
    layers run only there.
 4. Text. With `private`, only the origin may see text, even beside `trusted_sites`. With `trusted_sites` alone, only
    those sites may. With neither, every site that may hold the weights may. The first stage reads tokens and the last
-   one samples them, so both need such a site, and so do their standbys and draft models. The same goes for successors,
-   the peers that a client fails over to, and a site that trains the whole model. Successors and those peers get text
-   only while they compute for the job. The owner and the peer that a user chooses to ask see text in any case, but an
-   owner that becomes excluded hands the job to a successor.
+   one samples them, so both need such a site, and so do their standbys, prefillers and draft models. The same goes for
+   successors, the peers that a client fails over to, and a site that trains the whole model. Successors and those peers
+   get text only while they compute for the job. The owner and the peer that a user chooses to ask see text in any case,
+   but an owner that becomes excluded hands the job to a successor.
 5. The prefix cache reveals prompts, so only sites that may see text write it to disk, or are asked for its entries.
 6. A draft head sends token ids through every stage. So with `private` or `trusted_sites` it runs only on a ring of one
    or two stages, which see text anyway. A draft model sees text too, so a job with either constraint or with

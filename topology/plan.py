@@ -9,9 +9,10 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from hashlib import sha256
 from itertools import pairwise
-from typing import Any, cast
+from typing import Any, Final, cast
 
 from topology.cost.heads import whole_groups
+from topology.cost.prefiller import PrefillTimes
 from topology.cost.weights import Spans, rescaled
 from topology.dictionaries import PlanDict
 from topology.documents import read_document
@@ -20,6 +21,9 @@ from topology.model import GGML, WHOLE, Fractions, ModelSpec, Sharding
 from topology.slots import device_of
 from topology.typical_request import DEFAULT_REQUEST, TypicalRequest
 from topology.versions import DOCUMENT_VERSION, check_version
+
+#: How the sentences of `Plan.why` begin that say which prefiller a plan has, or why it has none.
+PREFILLER_REASONS: Final = ("the prefiller ", "no prefiller: ")
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,6 +244,23 @@ class Standby:
 
 
 @dataclass(frozen=True, slots=True)
+class Prefiller:
+    """A device outside a ring that computes the first layers of long prompts, while the ring computes the others.
+
+    Attributes:
+        shard: The device, and what it holds. All that memory is spare, and is not in `Plan.memory_bytes`.
+        end: The layer after its last one.
+        times: What a prompt is expected to cost it and the ring.
+        saved_ms: How much sooner the prompt of a typical request is computed.
+    """
+
+    shard: Shard
+    end: int
+    times: PrefillTimes
+    saved_ms: float
+
+
+@dataclass(frozen=True, slots=True)
 class Replica:
     """An additional ring of the same model, with its own predictions.
 
@@ -415,6 +436,8 @@ class Plan:
     typical: TypicalRequest = DEFAULT_REQUEST
     #: Set if the job has the constraint `survive`. A later plan of the job takes it over.
     redundancy: Redundancy | None = None
+    #: The first ring's. `predicted.prefill_ms` and `predicted.request_ms` count on it, and no other figure does.
+    prefiller: Prefiller | None = None
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "why", PlanReasons(self.why))
@@ -468,7 +491,25 @@ class Plan:
             pareto=newer.pareto,
             alternatives=newer.alternatives,
             typical=newer.typical,
+            prefiller=newer.prefiller,
         )
+
+    def with_prefiller(self, prefiller: Prefiller | None, why: str = "") -> Plan:
+        """Give the plan another prefiller, or none.
+
+        Args:
+            prefiller: One that was planned for this ring.
+            why: A sentence that begins with one of `PREFILLER_REASONS`, or nothing.
+
+        Returns:
+            A copy whose predictions and reasons are those of that prefiller.
+        """
+        before_ms, after_ms = (each.saved_ms if each else 0.0 for each in (self.prefiller, prefiller))
+        prefill_ms = max(0.0, self.predicted.prefill_ms + before_ms - after_ms)
+        request_ms = self.predicted.request_ms + prefill_ms - self.predicted.prefill_ms
+        others = (line for line in self.why if not line.startswith(PREFILLER_REASONS))
+        predicted = replace(self.predicted, prefill_ms=prefill_ms, request_ms=request_ms)
+        return replace(self, prefiller=prefiller, predicted=predicted, why=(*others, *filter(None, [why])))
 
     @property
     def planned_tokens_per_s(self) -> float:

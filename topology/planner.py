@@ -36,6 +36,7 @@ from topology.network.eligible import check_names, unmatched
 from topology.network.network_model import build_network_model
 from topology.network.reach import reachable_sets
 from topology.plan import Plan, Replica
+from topology.prefillers import with_best_prefiller
 from topology.recovery.spread import spread
 from topology.replan.inventory import Inventory, workers_of
 from topology.search.drafted import expected
@@ -219,7 +220,10 @@ class _Search:
             solution = with_quickest_ring(request, solution)
 
         # 5. Predict the speed and the price, and give the reasons and the alternatives.
-        return _to_plan(replace(request, model=solution.search.model), solution, evicted)
+        #    A further device may prefill beside the ring, and that may make a ring on fewer sites the best.
+        request = replace(request, model=solution.search.model)
+        to_plan = partial(_to_plan, request, displaces=evicted)
+        return with_best_prefiller(request, solution, to_plan) if effort is Effort.WHOLE else to_plan(solution)
 
 
 def _no_plan(model: ModelSpec) -> NoFeasiblePlan:

@@ -81,7 +81,9 @@ def aftermath(snapshot: Snapshot, jobs: Sequence[PlacedJob], lost: Collection[st
     fates: dict[str, Fate] = {}
     for job in sorted(jobs, key=_precedence):
         if not loss.hits(used_places(snapshot, rings_of(job.plan), job.owner) | job.plan.memory_bytes.keys()):
-            fates[job.id] = Fate(job, job.plan, serving=tuple(rings_of(job.plan)))
+            loses_prefiller = job.plan.prefiller is not None and loss.takes(job.plan.prefiller.shard.key)
+            plan = job.plan.with_prefiller(None) if loses_prefiller else job.plan
+            fates[job.id] = Fate(job, plan, serving=tuple(rings_of(plan)))
             continue
         snapshot = snapshot.with_freed(job.plan.needed_bytes)
         equipped = replace(job, constraints=with_means(job.constraints, job.plan.redundancy))
@@ -126,6 +128,8 @@ def _needed(snapshot: Snapshot, found: Aftermath) -> set[str]:
     for fate in found.fates:
         job, plan = fate.job, fate.plan or fate.job.plan
         places |= used_places(left, rings_of(plan), job.owner) | job.sites | plan.memory_bytes.keys()
+        if plan.prefiller is not None:
+            places.add(plan.prefiller.shard.key)
         if job.owner in found.lost:
             places.update(job.successors or ())
     return set(map(site_of, places))

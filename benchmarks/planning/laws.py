@@ -31,9 +31,11 @@ from topology import OBJECTIVES, Link, ModelSpec, NoFeasiblePlan, Plan, Snapshot
 from topology.cache_size import with_defaults
 from topology.cost.prefill import overlap_s
 from topology.cost.stage import HOP_OVERHEAD_S, TOKEN_BYTES
+from topology.cost.whole_stage import position_bytes
 from topology.files.cluster import read_cluster
 from topology.network.encodings import coded_bytes
 from topology.network.paths import paths_between
+from topology.plan import Prefiller, Stage
 from topology.step_cost import stage_cost
 from topology.typical_request import DEFAULT_REQUEST, TypicalRequest
 
@@ -123,7 +125,8 @@ class Figures:
     """What clients would meet on a plan."""
 
     def __init__(self, case: Case, plan: Plan) -> None:
-        self.plan = plan
+        self.plan, prefiller = plan, plan.prefiller
+        self.sites = {*plan.sites, *([prefiller.shard.site] if prefiller else [])}
         self._costs = [stage_cost(case.snapshot, plan.model, stage) for stage in plan.stages]
         paths = paths_between(case.snapshot, [site.name for site in case.snapshot.sites], False, [])
         self._hops = [paths[hop] for hop in plan.hops] if len(plan.stages) > 1 else []
@@ -131,14 +134,17 @@ class Figures:
         legs = (case.origin, plan.ring[0]), (plan.ring[-1], case.origin)
         self.trip_s = sum(paths[leg].one_way_s for leg in legs if leg[0] != leg[1])
         self.price = sum(site.price_per_hour for site in case.snapshot.sites if site.name in plan.sites)
-        self.is_close = all(paths[pair].rtt_s < _CLOSE_S for pair in itertools.permutations(plan.sites, 2))
+        self.is_close = all(paths[pair].rtt_s < _CLOSE_S for pair in itertools.permutations(self.sites, 2))
         typical = case.typical
         depth = typical.text_tokens - typical.answer_tokens // 2
         positions = max(case.constraints.get("context", 2048) // 2, depth)
         self.token_s = self._pass_s(1, positions)[0]
-        self.first_token_s = self._prefill_s(PROMPT_TOKENS, 0)
-        prompt_s = self._prefill_s(typical.prompt_tokens, typical.cached_tokens)
-        self.request_s = self.trip_s + prompt_s + (typical.answer_tokens - 1) * self.token_s
+        self.prompt_s = self._prefill_s(typical.prompt_tokens, typical.cached_tokens)
+        if prefiller is not None:
+            self.prompt_s = _with_prefiller(case, plan, prefiller)._prefill_s(
+                typical.prompt_tokens, typical.cached_tokens
+            )
+        self.request_s = self.trip_s + self.prompt_s + (typical.answer_tokens - 1) * self.token_s
         if "concurrency" in case.constraints:
             self.rate = self._rate(plan.concurrency, positions)
         else:
@@ -201,11 +207,23 @@ class Figures:
             "default": self.request_s,
             "fewest_sites": self.token_s,
             "latency": self.token_s,
-            "first_token": self.trip_s + self.first_token_s,
+            "first_token": self.trip_s + self.prompt_s,
             "throughput": 1 / self.rate,
             "balanced": math.sqrt(self.token_s / self.rate),
             "cost": self.price / self.rate if self.price else 1e-12 * self.request_s,
         }[goal]
+
+
+def _with_prefiller(case: Case, plan: Plan, prefiller: Prefiller) -> Figures:
+    """The pipeline that a long prompt passes: the prefiller is its first stage, and sends its KV entries along."""
+    stages = Stage(0, prefiller.end, (prefiller.shard,)), replace(plan.stages[0], start=prefiller.end), *plan.stages[1:]
+    pipeline, form = (
+        Figures(case, replace(plan, stages=stages, prefiller=None)),
+        plan.model.format(prefiller.shard.held),
+    )
+    assert form is not None
+    pipeline._sizes[0] += prefiller.end * position_bytes(plan.model, form)
+    return pipeline
 
 
 def _poorer(case: Case, rng: random.Random) -> Iterator[tuple[str, Case]]:
@@ -241,11 +259,9 @@ def _is_excused(goal: str, own: Figures, rival: Figures, *, limit_s: float) -> b
     if rival.plan.model.kv_cache and not own.plan.model.kv_cache:
         return True
     if goal == "default" and rival.is_close and rival.price <= own.price:
-        return (
-            len(rival.plan.sites) > len(own.plan.sites) and TOLERANCE * rival.request_s > _WIDER_SHARE * own.request_s
-        )
+        return len(rival.sites) > len(own.sites) and TOLERANCE * rival.request_s > _WIDER_SHARE * own.request_s
     if goal in ("default", "fewest_sites"):
-        return len(rival.plan.sites) > len(own.plan.sites)
+        return len(rival.sites) > len(own.sites)
     return goal == "latency" and rival.request_s * TOLERANCE > limit_s
 
 
@@ -254,8 +270,8 @@ def _longest_request_s(case: Case) -> float:
     if (plan := case.plan("default")) is None:
         return math.inf
     default = Figures(case, plan)
-    fewer = replace(case, constraints={**case.constraints, "max_sites": len(plan.sites) - 1})
-    if len(plan.sites) > 1 and (plan := fewer.plan("default")) is not None:
+    fewer = replace(case, constraints={**case.constraints, "max_sites": len(default.sites) - 1})
+    if len(default.sites) > 1 and (plan := fewer.plan("default")) is not None:
         narrower = Figures(fewer, plan)
         if narrower.token_s < default.token_s and default.request_s < narrower.request_s < 2 * default.request_s:
             return narrower.request_s

@@ -1,15 +1,14 @@
 """The default takes the machine next door, and the cost model counts what then happens."""
 
 from dataclasses import replace
-from itertools import combinations
 
 import pytest
 
 from benchmarks.planning.laws import breaches
 from mesh.scenarios.models import find_model
+from tests.support.topology.rooms import room
 from topology import Snapshot, TypicalRequest, partition
 from topology.explain.plan_reasons import USES_RESERVE
-from topology.files.cluster import read_cluster
 from topology.model import DraftHeadSpec
 from topology.snapshot import Disk
 from topology.step_cost import stage_cost
@@ -18,16 +17,6 @@ AGENT = TypicalRequest(6550, 520)
 LONG = {"context": 34816}
 PC = ["RTX 5090", "Ryzen 9 7950X 64 GB"]
 LLAMA, MINIMAX = find_model("llama3.3:70b:Q4_K_M"), find_model("minimax-m2.5:Q3_K_S")
-
-
-def room(rtt="0.5 ms", bandwidth="2.5 Gbit/s", reserve=0.0, **machines):
-    sites = [{"name": name, "devices": devices} for name, devices in machines.items()]
-    links = [{"from": a, "to": b, "rtt": rtt, "bandwidth": bandwidth} for a, b in combinations(machines, 2)]
-    snapshot = read_cluster({"sites": sites, "links": links})[0]
-    sites = (
-        replace(site, devices=tuple(replace(each, reserve=reserve) for each in site.devices)) for site in snapshot.sites
-    )
-    return replace(snapshot, sites=tuple(sites))
 
 
 def planned(snapshot, model, typical=AGENT, **asked):
@@ -44,8 +33,8 @@ def test_the_default_takes_a_pc_beside_a_mac_but_not_one_in_another_town():
 @pytest.mark.parametrize("gpu", ["RTX 3060 12GB", "RTX 4060 Ti 16GB", "RTX 3090", "RTX 4090"])
 def test_the_default_takes_a_second_site_exactly_if_that_saves_a_fifth(gpu):
     snapshot = room(mac=["M3 Ultra 256 GB"], pc=[gpu])
-    alone, both = (planned(snapshot, LLAMA, stages=count).predicted.request_ms for count in (1, 2))
-    assert len(planned(snapshot, LLAMA).sites) == (2 if both <= 0.8 * alone else 1)
+    alone, both = (planned(snapshot, LLAMA, stages=count, prefiller=False).predicted.request_ms for count in (1, 2))
+    assert len(planned(snapshot, LLAMA, prefiller=False).sites) == (2 if both <= 0.8 * alone else 1)
 
 
 @pytest.mark.parametrize("asked", [{"private": True, "max_sites": 1}, {"trusted_sites": ["mac"], "trusted_layers": 79}])

@@ -110,7 +110,7 @@ class Exact:
         elif self._goal in RATES:
             found = self._batched()
         else:
-            found = self._least(assembler.prompt if self._goal == "first_token" else assembler.token)
+            found = self._least(assembler.typical_prompt if self._goal == "first_token" else assembler.token)
         if found and all(candidate.excess for candidate in found):
             self._limit_s = math.inf
             self._choices.clear()
@@ -178,7 +178,9 @@ class Exact:
         found: list[Candidate | None] = []
         for group_size in (0, *(size for size in (2, 4) if size < largest)):
             self._few, self._group_size, self._choices = True, group_size, {}
-            run = self._run(self.assembler.prompt, np.add)
+            run = self._run(
+                self.assembler.typical_prompt if self._goal == "first_token" else self.assembler.prompt, np.add
+            )
             by_size = {sum(each): each for each in sorted(run.totals, key=lambda s: (run.totals[s], s), reverse=True)}
             paths = [run.path(state) for size, state in by_size.items() if size > 1]  # among this pass's groups
             self._few, self._choices = False, {}
@@ -276,7 +278,7 @@ class Exact:
         """A lower bound on a tensor-parallel group's seconds per layer, however its work is split."""
         model, nodes = self.assembler.model, self.group(vector, (0,) * len(vector), None)
         if self._goal == "first_token":
-            tokens = self.assembler.prompt.prompt_tokens
+            tokens = self.assembler.typical_prompt.prompt_tokens
             weights = model.layer_parameters - 2 * model.hidden - model.idle_parameters
             operations = 2 * weights * tokens
             work_s = operations / math.fsum(node.flops for node in nodes)

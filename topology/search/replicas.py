@@ -102,6 +102,11 @@ class ReplicaSet:
         return self._mean(ring.first_token_s for ring in self.rings)
 
     @property
+    def prompt_s(self) -> float:
+        """The mean time of a typical request's prefill."""
+        return self._mean(ring.prompt_s for ring in self.rings)
+
+    @property
     def trip_s(self) -> float:
         """The trip of a request."""
         return self._mean(ring.trip_s for ring in self.rings)

@@ -34,7 +34,7 @@ class _Figures(NamedTuple):
     """A plan's `topology.search.rings.objective.Figures`."""
 
     token_s: float
-    first_token_s: float
+    prompt_s: float
     trip_s: float
     request_s: float
     rate: float
@@ -103,7 +103,7 @@ def _is_worth_it(short: Plan, whole: Plan, goal: str) -> bool:
 
 def _figure(plan: Plan, goal: str) -> float:
     own = plan.predicted
-    times_s = (ms / 1e3 for ms in (own.token_ms, own.first_token_ms, own.trip_ms, own.request_ms))
+    times_s = (ms / 1e3 for ms in (own.token_ms, own.prefill_ms, own.trip_ms, own.request_ms))
     return value(_Figures._make((*times_s, own.saturated_tokens_per_s, own.price_per_hour)), goal)
 
 

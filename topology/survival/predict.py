@@ -111,6 +111,13 @@ class Fate:
         context = max((ring.context for ring in self.serving), default=0)
         return context if context < (self.job.constraints.context or 0) else 0
 
+    @property
+    def prefill_ms(self) -> tuple[float, float] | None:
+        """The prefill of a typical request before and after the loss, if the job goes on without its prefiller."""
+        before, after = self.job.plan, self.plan
+        is_lost = before.prefiller is not None and after is not None and after.prefiller is None
+        return (before.predicted.prefill_ms, after.predicted.prefill_ms) if after and is_lost else None
+
     def to_dict(self) -> dict[str, Any]:
         """The outcome as a JSON document. Values that depend on a new plan are None if no plan fits."""
         plan = self.plan
@@ -126,6 +133,7 @@ class Fate:
             "stages_after": None if plan is None else [asdict(stage) for stage in plan.stages],
             "why": self.why,
             **({"context_after": self.shorter_context} if self.shorter_context else {}),
+            **({"prefill_ms": list(self.prefill_ms)} if self.prefill_ms else {}),
         }
 
 

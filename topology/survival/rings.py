@@ -21,7 +21,7 @@ def rings_of(plan: Plan) -> list[Plan]:
         return [plan]
     of_replicas = sum(replica.tokens_per_s for replica in plan.replicas)
     first = at_rate(replace(plan, replicas=()), max(0.0, rate_of(plan) - of_replicas))
-    rings = [first]
+    rings, first = [first], first.with_prefiller(None)
     for replica in plan.replicas:
         slower = max(replica.token_ms, _LEAST) / max(first.predicted.token_ms, _LEAST)
         predicted = replace(

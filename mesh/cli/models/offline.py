@@ -119,6 +119,7 @@ def document(plan: Plan, snapshot: Snapshot, seconds: float) -> dict[str, Any]:
         "ring": list(plan.ring),
         "index": plan.index,
         "standbys": [asdict(each) for each in plan.standbys],
+        "prefiller": plan.prefiller and asdict(plan.prefiller),
         "replicas": [
             {**asdict(each), "stages": _stages(plan, each.stages), "ring": list(each.ring)} for each in plan.replicas
         ],

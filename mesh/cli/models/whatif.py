@@ -114,6 +114,9 @@ def _show(found: Aftermath, load: float | None) -> None:
         say(f"{fate.job.id} first has to fetch {format_bytes(fate.fetched_bytes)} of weights")
     for fate in (each for each in found.fates if each.shorter_context):
         say(f"{fate.job.id} keeps a context of only {fate.shorter_context} tokens, so longer requests wait")
+    for job, prefill_ms in ((each.job.id, each.prefill_ms) for each in found.fates if each.prefill_ms):
+        before, after = (_stall(each / 1e3) for each in prefill_ms)
+        say(f"{job} goes on without its prefiller, so a typical prompt takes {after} and not {before}")
     for fate in found.stranded:
         say(f"{fate.job.id} no longer fits: {fate.why}")
     say(f"in all {_rates(found.rates)} tokens/s over many requests{_at(found, load)}")

@@ -70,6 +70,8 @@ class Assembler:
         self.request = Work(
             self.batching, typical.answer_tokens - 1, 1.0, prompt_tokens, prompt_tokens / tokens, cached_tokens
         )
+        #: The prompt alone of that request.
+        self.typical_prompt = self.request._replace(passes=0)
         self.work = 0.0
         self._fits: dict[tuple[Group, str, bool, bool, int, int | None], Fit | None] = {}
         self._like: dict[tuple[object, ...], Fit | None] = {}
@@ -200,7 +202,7 @@ class Assembler:
         if len(fits) == 1:
             return [(self.token, capacity, slacks[:1])]
         if self.goal == "first_token":
-            return [(self.prompt, capacity, slacks)]
+            return [(self.typical_prompt, capacity, slacks)]
         if self.goal == DEFAULT and self.is_mostly_prefill(fits):  # even stages prefill at the same time
             return [(self.request, capacity, slacks), (self.prompt, capacity, (math.inf,))]
         if self.goal not in RATES:

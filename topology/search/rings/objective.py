@@ -14,7 +14,7 @@ A plan's *goal* is the job's objective, or the default if the job names none. Ea
 | the default | the time of a typical request |
 | `fewest_sites` | the time of a token |
 | `latency` | the time of a token |
-| `first_token` | the trip, plus the time to the first token after a prompt of 512 tokens |
+| `first_token` | the trip, plus the prefill of a typical request |
 | `throughput` | the time between tokens when the ring has as many streams as its KV caches hold |
 | `balanced` | the geometric mean of the figures of `latency` and `throughput` |
 | `cost` | the price of a token at that throughput; among free plans, the time of a typical request |
@@ -42,6 +42,7 @@ Rules
    (`topology.means`). So much must short KV caches gain, if whole ones fit (`topology.search.short_caches`).
 8. A running job keeps its weights in place unless another plan is clearly better (`topology.replan.keep`). But an idle
    job leaves rented devices for free ones that are as good, unless it has `rebalance=false`.
+9. A ring's prefiller counts as a further site, and has to gain what rules 3 and 4 ask of one (`topology.prefillers`).
 
 Example
 -------
@@ -92,7 +93,7 @@ class Figures(Protocol):
     @property
     def token_s(self) -> float: ...
     @property
-    def first_token_s(self) -> float: ...
+    def prompt_s(self) -> float: ...
     @property
     def trip_s(self) -> float: ...
     @property
@@ -106,6 +107,8 @@ class Figures(Protocol):
 class Ranked(Figures, Protocol):
     """The figures of a ring (`topology.search.rings.candidate.Candidate`), or of a set of rings."""
 
+    @property
+    def first_token_s(self) -> float: ...
     @property
     def sites(self) -> frozenset[str]: ...
     @property
@@ -129,7 +132,7 @@ def value(plan: Figures, goal: str) -> float:
     if goal == DEFAULT:
         return plan.request_s
     if goal == "first_token":
-        return plan.trip_s + plan.first_token_s
+        return plan.trip_s + plan.prompt_s
     if goal == "throughput":
         return 1 / plan.rate
     if goal == "balanced":
