@@ -39,7 +39,7 @@ def _decode(model: Path, tokens: int, rank: int, wire: Wire) -> float:
     token = ctypes.c_int32.from_address(batch.token)
     position = ctypes.c_int32.from_address(batch.pos)
     state = ctypes.create_string_buffer(4 * stage.hidden)
-    incoming = [rows.ctypes.data for rows in cut._inputs]
+    incoming = [rows.ctypes.data for rows in cut._inputs[bounds[rank]].arrays]
     times = []
     for index in range(tokens):
         position.value = index

@@ -184,6 +184,8 @@ class Assignment:
     images: bool = False
     #: The `model` and the `content` of each LoRA adapter that requests may choose.
     adapters: Annotated[tuple[_Adapter, ...], Meta(max_length=MAX_ADAPTERS)] = ()
+    #: For a prefiller: the fields of its `topology.cost.prefiller.PrefillTimes`. Empty for any other worker.
+    prefill_times: Annotated[tuple[_Figure, ...], Meta(max_length=7)] = field(default=(), compare=False)
     #: What the host compares the steps' times with. None if calibration says too little about the model.
     work: ShardWork | None = field(default=None, compare=False)
 

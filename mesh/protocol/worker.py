@@ -21,7 +21,7 @@ Epoch = tuple[int, str]
 #: The prefix of stderr lines that a worker writes for its daemon's log. Other lines there come from libraries.
 LOG_PREFIX = "worker: "
 #: The roles of neighbours that connect while the ring is serving: see `Neighbour`.
-BACKGROUND_ROLES = frozenset(("shadow", "spare", "growth", "inputs"))
+BACKGROUND_ROLES = frozenset(("shadow", "prefiller", "spare", "growth", "inputs"))
 
 
 class ProtocolError(WorkerError):
@@ -41,6 +41,7 @@ class Neighbour:
 
     #: "next" or "previous": the adjacent stage. "shard": the shard `rank` of the same stage.
     #: "shadow": a hot standby that mirrors the stage `rank` (`mesh.worker.ring.mirror`).
+    #: "prefiller": the first stage's prefiller (`mesh.worker.ring.prefiller`), to which that stage is "previous".
     #: "spare": a standby that becomes adjacent to this stage if it takes over; also this stage as that standby sees it.
     #: During a layer migration (`mesh.worker.ring.migration`), "growth" receives the hidden states that this stage will
     #: send in the next epoch, and "inputs" is their sender.
@@ -351,6 +352,7 @@ class TokenEvent:
     #: `links`: the seconds from each stage to the next, and from the last to the first; none in a ring of one stage.
     #: Several stages prefill chunks at once, so the sum may exceed the elapsed time.
     #: `cached`, with a first token: how many prompt tokens came from the prefix cache.
+    #: `prefilled`, with a first token: for how many prompt tokens a prefiller has computed the first layers.
     #: `drafted`, `accepted`: the numbers of proposed and accepted draft tokens.
     #: `rejected`: 1 if the token before this pass had drafts, and all were wrong.
     #: `code_rms`, `code_worst`: the error of quantised hidden states (`activation_quantisation.QuantisationError`).

@@ -262,6 +262,39 @@ class StoringBackend(Backend, Protocol):
         """
 
 
+class Prefilled(NamedTuple):
+    """A slice as a prefiller has computed it, through as many of the model's first layers as it has `records`."""
+
+    #: The rows behind those layers, as a stage sends them without a lossy encoding.
+    rows: bytes
+    #: The results of `StoringBackend.export_cache`, and for a recurrent model those of `export_state`.
+    records: list[bytes]
+    states: list[bytes]
+
+
+class Intake(Protocol):
+    """The side of a first stage that takes slices from a prefiller. A backend may have one as its `intake`."""
+
+    #: What must be equal at a prefiller, whatever its device, so that its records fit.
+    layout: str
+    #: How many rows have skipped layers so far.
+    taken_rows: int
+
+    def offer(self, part: BatchSlice, prefilled: Prefilled) -> None:
+        """Let the next forward pass skip the prefilled layers, if its batch is just this slice.
+
+        If the records do not fit, that pass computes all layers.
+        """
+
+    def values(self, output: BatchOutput, rows: int) -> np.ndarray:
+        """Return the logits or the hidden states of an output of so many `rows`, as float32 [rows, width]."""
+
+
+def intake_of(backend: Backend) -> Intake | None:
+    """Return a backend's intake; None if it neither takes slices from a prefiller nor can be one."""
+    return getattr(backend, "intake", None)
+
+
 def cache_layout(backend: Backend) -> str:
     """Return a backend's `StoringBackend.cache_layout`; empty for any other backend."""
     return getattr(backend, "cache_layout", "")

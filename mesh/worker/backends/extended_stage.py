@@ -24,6 +24,7 @@ from mesh.worker.backends.contract import (
     attended_cells,
     cache_layout,
     head_of,
+    intake_of,
 )
 
 
@@ -81,7 +82,7 @@ class ExtendedStage:
         self.numeric_class = former.numeric_class
         self.quantisation_error = (0.0, 0.0)
         self.hidden, self.vocab = former.hidden, former.vocab
-        self.head = head_of(parts[-1])
+        self.head, self.intake = head_of(parts[-1]), intake_of(parts[0]) if stages[0][0].first else None
         self.cache_layout = cache_layout(former)
         self._parts = parts
         self._former = parts.index(former)

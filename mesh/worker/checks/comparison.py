@@ -12,6 +12,7 @@ from mesh.worker.checks.windows import Window
 TOLERANCE: Final = 0.1
 #: Many layers may be this many times further apart.
 _MAX_GROWTH: Final = 3.0
+MAX_TOLERANCE: Final = TOLERANCE * _MAX_GROWTH
 #: Rows from wholly different experts are about 1.4 apart.
 _OTHER_EXPERTS: Final = 2.0
 #: Half of so few rows may have a near tie by chance.

@@ -17,10 +17,11 @@ from msgspec import Meta
 from mesh.common.codec import Finite, Malformed, Natural, Share, decode, encode, trimmed
 from mesh.protocol.images import read_images
 from mesh.protocol.worker import ProtocolError
-from mesh.worker.backends.contract import MAX_SEQUENCES, BatchSlice
+from mesh.worker.backends.contract import MAX_SEQUENCES, BatchSlice, Prefilled
 from mesh.worker.ring.disk.messages import Load
 from mesh.worker.ring.timing import StageTimes
 from mesh.worker.speculative.tree import TreeDraft
+from topology.cost.prefiller import PrefillTimes
 
 _NUM_TOKENS: Final = attrgetter("num_tokens")
 
@@ -28,6 +29,7 @@ _NUM_TOKENS: Final = attrgetter("num_tokens")
 class FrameKind:
     """The frame types, sent as a channel message's `kind`. Collectives have their own lanes in `transport`."""
 
+    PREFILLER = 1  # from a prefiller to the first stage with its `PrefillerHello`, and back if that is accepted
     STEP = 2  # from rank 0 of a stage to rank 0 of the next, and to the other shards of its own stage
     RESULT = 3  # last stage to first
     END = 5  # first stage around the ring, and rank 0 to its shards: drop a sequence
@@ -107,6 +109,8 @@ class StepFrame(NamedTuple):
     window_gap_s: Finite = 0.0
     #: For a standby of the first stage: each new sequence that may become a prefix, with its user. Not sent if empty.
     users: list[tuple[Natural, str]] = []  # noqa: RUF012 - never changed
+    #: For a step with one part: whether a prefiller is to compute its first layers, or has. Not sent if false.
+    is_prefilled: bool = False
 
     def is_loaded_at(self, stage: int) -> bool:
         """Whether a stage loads this step from disk in place of computing it."""
@@ -230,6 +234,16 @@ class ResultFrame(NamedTuple):
         if any(draft.parent > index for each in result.sampled for index, draft in enumerate(each.tree)):
             raise ProtocolError("result frame with a malformed tree")
         return result
+
+
+class PrefillerHello(NamedTuple):
+    """The first frame of a prefiller, as its payload."""
+
+    #: See `mesh.worker.backends.contract.Intake.layout`.
+    layout: str
+    times: PrefillTimes
+    #: What it has computed for `mesh.worker.ring.prefiller_check`.
+    trial: Prefilled | None
 
 
 class EndFrame(NamedTuple):

@@ -89,7 +89,7 @@ class RingChannels:
     """A worker's channels by role: `next` and `previous` in the ring, and `shards` by rank within the stage.
 
     `followers` are the channels to standbys and other workers that mirror a stage. They open and close while the ring
-    runs, as do `growth` and `inputs`, which serve layer migration (`mesh.worker.ring.migration`).
+    runs, as do `prefiller`, and `growth` and `inputs`, which serve layer migration (`mesh.worker.ring.migration`).
 
     `interrupted` is called whenever a channel waits while `guarded` is set (the step thread sets it around a step).
     """
@@ -107,6 +107,9 @@ class RingChannels:
         self.previous: EpochChannel | None = None
         self.shards: dict[int, Channel] = {}
         self.followers: dict[Follower, EpochChannel] = {}
+        self.prefiller: EpochChannel | None = None
+        #: A channel on which so much arrives or leaves during steps that it must move meanwhile, however near it ends.
+        self.loaded: EpochChannel | None = None
         self.growth: EpochChannel | None = None
         self.inputs: EpochChannel | None = None
         #: Channels that no stage uses at present, by name.
@@ -265,6 +268,9 @@ class RingChannels:
             follower = Follower(neighbour.rank, neighbour.name)
             self._make_spare(self.followers.get(follower))
             self.followers[follower] = channel
+        elif neighbour.role == "prefiller":
+            self.drop_prefiller()
+            self.prefiller = channel
         elif neighbour.role == "growth":
             self._make_spare(self.growth)
             self.growth = channel
@@ -283,8 +289,8 @@ class RingChannels:
 
     @property
     def _background(self) -> list[EpochChannel]:
-        """The open channels for standbys and layer migration."""
-        return [*self.followers.values(), *(each for each in (self.growth, self.inputs) if each is not None)]
+        """The open channels for standbys, the prefiller and layer migration."""
+        return [*self.followers.values(), *filter(None, (self.prefiller, self.growth, self.inputs))]
 
     @property
     def channels(self) -> list[Channel]:
@@ -311,8 +317,9 @@ class RingChannels:
         if rows < SHORTEST_CHUNK:
             self._moving = None
             return nullcontext()
-        wide = (self._fabrics[each.fabric.name].inner for each in self.channels if each.is_wide)
-        self._moving = next(wide, None)
+        wide = (each for each in self.channels if each.is_wide)
+        moved = next(wide, None) if self.loaded is None else self.loaded.channel
+        self._moving = None if moved is None else self._fabrics[moved.fabric.name].inner
         return nullcontext() if self._moving is None or self.shards else pumping(self._moving)
 
     def keep_moving(self) -> None:
@@ -365,6 +372,12 @@ class RingChannels:
         if shadow is not None:
             shadow.channel.close()
 
+    def drop_prefiller(self) -> None:
+        """Close the channel to the prefiller, if there is one."""
+        if self.prefiller is not None:
+            self.prefiller.channel.close()
+        self.prefiller = self.loaded = None
+
     def forget(self) -> None:
         """Abandon the channels that are still being opened."""
         self._ucx_may_be_blocked |= any(neighbour.backend == "ucx" for neighbour in self._awaited)
@@ -382,7 +395,7 @@ class RingChannels:
             channel.close()
         for each in (self.previous, self.next, *self._background):
             self._make_spare(each)
-        self.next = self.previous = self.growth = self.inputs = None
+        self.next = self.previous = self.prefiller = self.loaded = self.growth = self.inputs = None
         self.shards, self.followers = {}, {}
         self._progress()
 

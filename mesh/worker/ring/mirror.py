@@ -144,11 +144,7 @@ class Mirror:
         only delay its commands.
         """
         while (answer := self._channel.poll()) is not None:
-            self._in_flight = max(0, self._in_flight - 1)
-            result = ResultFrame.decode(answer.meta)
-            self._takes_saves = result.takes_saves
-            rest_s = REST * result.slowest_s if self._rows < MIN_ROWS else 0.0
-            self._rests_until = self._clock() + rest_s
+            self._acknowledged(ResultFrame.decode(answer.meta))
         if self._clock() >= self._rests_until and not urgent:
             min_rows = 1
         if self._saves and not urgent:
@@ -160,6 +156,11 @@ class Mirror:
         ):
             self._in_flight += 1
         return self._in_flight > before
+
+    def _acknowledged(self, result: ResultFrame) -> None:
+        self._in_flight = max(0, self._in_flight - 1)
+        self._takes_saves = result.takes_saves
+        self._rests_until = self._clock() + (REST * result.slowest_s if self._rows < MIN_ROWS else 0.0)
 
     def _send_saves(self) -> None:
         """Pass on the saves whose rows were sent. Those of an ended sequence lapse: its next turn saves them again."""
@@ -225,7 +226,7 @@ class Mirror:
         self._send(parts, [])
         return True
 
-    def _send(self, rows: Sequence[tuple[BatchSlice, str]], forks: list[Fork]) -> None:
+    def _send(self, rows: Sequence[tuple[BatchSlice, str]], forks: list[Fork], *, is_prefilled: bool = False) -> None:
         """Send the standby one step frame with the inputs of `rows`, which are (batch slice, request id) pairs."""
         parts = [part._replace(num_logits=0, pooled=False) for part, _ in rows]
         named = [
@@ -236,7 +237,7 @@ class Mirror:
         self._sent |= {part.seq_id: part.position + part.num_tokens for part in parts}
         lag_rows = sum(max(0, self._num_missing(last.seq_id)) for last, _ in self._caches.sequences())
         users = self._inputs.users(each.seq_id for each in named) if isinstance(self._inputs, TokenInputs) else []
-        step = StepFrame(parts, named, forks=forks, lag_rows=lag_rows, users=users)
+        step = StepFrame(parts, named, forks=forks, lag_rows=lag_rows, users=users, is_prefilled=is_prefilled)
         self._rows = step.rows
         files = b"" if self._images is None else self._images.pack(parts)
         self._channel.send(
@@ -313,7 +314,7 @@ class HotStandby:
         self.broken = False
         #: Whether the standby lagged by fewer than `NEAR` rows according to the last piece.
         self.caught_up = False
-        self._a = assignment
+        self._a, self._backend = assignment, backend
         self._clock = clock
         self._links = links
         self._channel = channel
@@ -367,9 +368,9 @@ class HotStandby:
             self._stage.drop(seq_id)
         elif message.kind == FrameKind.STEP:
             step, began = StepFrame.decode(message.meta), self._clock()
-            self._compute(step, memoryview(message.payload).cast("B"))
+            payload = self._compute(step, memoryview(message.payload).cast("B"))
             result = ResultFrame([SampledTokens(step.seq_ids[0])], self._clock() - began, takes_saves=True)
-            self._channel.send(result.encode(), kind=FrameKind.RESULT)
+            self._channel.send(result.encode(), payload, kind=FrameKind.RESULT)
             self.caught_up = step.lag_rows < NEAR
         elif message.kind == FrameKind.DISK and isinstance(save := decode(message.payload, self._a.stages), Save):
             self._stage.handle(save)
@@ -377,24 +378,33 @@ class HotStandby:
         else:
             raise ProtocolError(f"a standby was sent a frame of kind {message.kind}")
 
-    def _compute(self, step: StepFrame, given: Any) -> None:
+    def _compute(self, step: StepFrame, given: Any) -> bytes:
+        """Compute a step. Returns the payload of its result."""
         if self._a.first:
             size = step.rows * array(_TOKEN).itemsize
             step, given = with_files(step, given[size:]), given[:size].cast(_TOKEN).tolist()
         self._make_room(step)
         kept = [index for index, seq_id in enumerate(step.seq_ids) if seq_id not in self._given_up]
         if not kept:
-            return
+            return b""
         if len(kept) < len(step.parts):
             rows = [rows_of(step, given, index) for index in kept]
             step, given = step.only(kept), [*chain(*rows)] if self._a.first else memoryview(b"".join(rows))
         texts = self._texts_after(step, given) if self._a.first else {}  # before a fork moves its source
+        payload = b""
         for found in self._stage.compute(step, given):
-            if not isinstance(found, ComputedStep):
+            if isinstance(found, ComputedStep):
+                payload = self._hand_on(found)
+            else:
                 self._give_up(found.seq_id)
-            elif found.output.states is not None:
-                self._caches.outputs.add(found.step.parts, found.output.states)
         self._caches.texts |= {seq_id: text for seq_id, text in texts.items() if seq_id not in self._given_up}
+        return payload
+
+    def _hand_on(self, computed: ComputedStep) -> bytes:
+        """Store a step's output for the next stage, and return what the source of the inputs gets of it: nothing."""
+        if computed.output.states is not None:
+            self._caches.outputs.add(computed.step.parts, computed.output.states)
+        return b""
 
     def _make_room(self, step: StepFrame) -> None:
         """Give up sequences until the others fit into the KV cache after a step."""

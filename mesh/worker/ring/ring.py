@@ -27,9 +27,10 @@ from mesh.protocol.assignment import Assignment
 from mesh.protocol.sequences import is_branch
 from mesh.protocol.worker import Emit, Epoch, FailureEvent, ProtocolError, ResumeRequest, TokenEvent, WorkerRequest
 from mesh.sampling import SamplingParams
-from mesh.worker.backends.contract import MAX_SEQUENCES, Backend, BatchOutput, head_of, shares_forks
+from mesh.worker.backends.contract import MAX_SEQUENCES, Backend, BatchOutput, head_of, intake_of, shares_forks
 from mesh.worker.log import tell
 from mesh.worker.measures.pace import StepLog
+from mesh.worker.ring import prefiller_check
 from mesh.worker.ring.cache.caches import Resumption, SequenceTable
 from mesh.worker.ring.cache.rewinding import snapshots_of
 from mesh.worker.ring.disk.messages import DONE, DiskMessage, Fetch, Lookup, Save, decode, encode
@@ -40,6 +41,7 @@ from mesh.worker.ring.group import OpenGroup, open_group
 from mesh.worker.ring.head_drafter import HeadDrafter
 from mesh.worker.ring.links import Follower, RingChannels
 from mesh.worker.ring.mirror import Mirrors, TokenInputs
+from mesh.worker.ring.prefiller import PrefillerFeed
 from mesh.worker.ring.sampler import SampleFunction, Sampler
 from mesh.worker.ring.scheduling.disk_tier import DiskTier
 from mesh.worker.ring.scheduling.priorities import BulkClassifier
@@ -141,6 +143,7 @@ class Ring:
         #: Ended sequences for which the previous stage still has steps in flight.
         self._ended: set[int] = set()
         self._mirrors = Mirrors(links, caches, clock)
+        self._prefiller: PrefillerFeed | None = None
         self._scheduler: Scheduler | None = None
         self._drafts = self._draft_model(drafts, sample, clock)
         self._disk = _disk_tier(assignment, backend)
@@ -244,6 +247,13 @@ class Ring:
             raise ProtocolError("only rank 0 of the first stage has the tokens for a standby")
         self._mirrors.add(follower, inputs, resumed)
 
+    def use_prefiller(self, resumed: Sequence[ResumeRequest] = ()) -> None:
+        """Start using the worker at the end of `links.prefiller`, which still caches `resumed` of an earlier epoch."""
+        if (tokens := self.tokens) is None:
+            raise ProtocolError("only rank 0 of the first stage has a prefiller")
+        self._prefiller = PrefillerFeed(self._links, self._caches, tokens, resumed, self._clock)
+        self._first().delegation = None
+
     def detach_standbys(self) -> None:
         """Stop feeding all standbys, because this stage's state may be corrupt."""
         self._mirrors.clear()
@@ -259,9 +269,11 @@ class Ring:
             self._busy_since = self._clock()
         # Steps and results come through the first inlet. The others only report failures, and delay no step.
         busy = self._receive(self._inlets[:1])
+        busy = self._hear_prefiller() or busy
         busy = self._schedule() or busy
         self._busy = self._receive(self._inlets[1:]) or busy
         fed = self._mirrors.tick()
+        fed = (self._prefiller is not None and self._prefiller.feed()) or fed
         return self._stage.disk.save_next(busy=self._busy) or self._busy or fed
 
     def _receive(self, inlets: list[_Inlet]) -> bool:
@@ -277,19 +289,39 @@ class Ring:
                     raise ProtocolError(f"{channel.name}: {error}", neighbour=channel.name) from error
         return has_received
 
-    def _schedule(self) -> bool:
-        if self._scheduler is None:
+    def _hear_prefiller(self) -> bool:
+        """Take the prefiller's frames, and check a new prefiller. Returns whether there was any work."""
+        if (prefiller := self._prefiller) is None:
             return False
-        work = self._scheduler.next()
+        has_received = prefiller.receive()
+        if prefiller.hello is None or not self._first().make_room(prefiller_check.POSITIONS):
+            return has_received
+        self._clear_up()
+        prefiller.check(self._backend)
+        self._first().delegation = prefiller.delegation
+        return True
+
+    def _clear_up(self) -> bool:
+        """Carry out what the scheduler wants done before its next step. Returns whether there was anything."""
         uses_disk = self._disk is not None and bool(self._disk.outbox)
         while self._disk is not None and self._disk.outbox:  # before a sequence to save is dropped or moved
             self._pass_on(self._disk.outbox.pop(0))
         # Drop ended sequences first: the next step may need their KV cache.
-        ended, self._scheduler.ended = self._scheduler.ended, []
+        scheduler = self._first()
+        ended, scheduler.ended = scheduler.ended, []
         for seq_id in ended:
             self._end(seq_id)
+        return bool(ended) or uses_disk
+
+    def _schedule(self) -> bool:
+        if self._scheduler is None:
+            return False
+        work = self._scheduler.next()
+        has_cleared = self._clear_up()
         if work is None:
-            return self._scheduler.draft() or bool(ended) or uses_disk
+            return self._scheduler.draft() or has_cleared
+        if work.prefilled is not None and (intake := intake_of(self._backend)) is not None:
+            intake.offer(work.step.parts[0], work.prefilled)
         takes_trees = self._takes_trees and (self._drafts is not None or (self._a.drafting.head and not self._a.last))
         step, tokens = work.step._replace(spent=[StageTimes()], takes_trees=takes_trees), work.tokens
         if step.forks and not self._has_branched and any(is_branch(fork.seq_id) for fork in step.forks):

@@ -18,6 +18,11 @@ def followers(command: Connect) -> list[Follower]:
     return [Follower(each.rank, each.name) for each in command.neighbours if each.role == "shadow"]
 
 
+def has_prefiller(command: Connect) -> bool:
+    """Whether the command connects a first stage to its prefiller."""
+    return any(each.role == "prefiller" for each in command.neighbours)
+
+
 def stands_by(command: Connect) -> bool:
     """Whether the worker is to be a hot standby: it gets the mirrored stage's inputs, and has no next stage."""
     return [each.role for each in command.neighbours if each.role not in {*BACKGROUND_ROLES, "shard"}] == ["previous"]

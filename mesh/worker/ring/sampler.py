@@ -64,6 +64,8 @@ class _Generation:
     times: PassTimes
     #: Number of prompt tokens served from the prefix cache.
     cached: int
+    #: Number of prompt tokens whose first layers a prefiller has computed.
+    prefilled: int = 0
     #: Index in the output of the next token.
     ordinal: int = field(init=False)
     stop: frozenset[int] = field(init=False)
@@ -121,6 +123,7 @@ class _Generation:
         `index`.
         """
         self.times.add(step.spent, step.waits[index] if step.waits else 0.0)
+        self.prefilled += step.is_prefilled and step.rows
         self.code_rms = max(self.code_rms, step.code_rms)
         self.code_worst = max(self.code_worst, step.code_worst)
 
@@ -142,7 +145,9 @@ class _Generation:
             timings |= {"drafted": drafted + self.useless, "accepted": accepted, "rejected": rejected}
         if self.cached:
             timings["cached"] = self.cached
-        self.useless = self.cached = 0
+        if self.prefilled:
+            timings["prefilled"] = self.prefilled
+        self.useless = self.cached = self.prefilled = 0
         return timings
 
 

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from mesh.errors import RequestError
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.worker import ProtocolError
-from mesh.worker.backends.contract import Backend, BatchOutput, attended_cells, head_of
+from mesh.worker.backends.contract import Backend, BatchOutput, attended_cells, head_of, intake_of
 from mesh.worker.backends.extended_stage import ExtendedStage
 from mesh.worker.blame import fault_of_request
 from mesh.worker.measures.pace import StepLog
@@ -70,7 +70,9 @@ class StageRunner:
         self.failed: set[int] = set()
         self.caches = caches
         self._a = assignment
-        self._backend = backend
+        self._backend, self._intake = backend, intake_of(backend)
+        #: Whether the last forward pass has skipped a prefiller's layers.
+        self._was_prefilled = False
         self.disk = ShardDisk(assignment, backend, caches, open_store, clock)
         self._links = links
         self._clock = clock
@@ -117,6 +119,7 @@ class StageRunner:
         else:
             network_s = 0.0 if self._group is None else self._group.spent_s
             self.caches.sample.note(step.parts, found, self.caches.request_of)
+            step = step._replace(is_prefilled=True) if self._was_prefilled else step
             yield from self._sorted(ComputedStep(step, found, self._clock() - began, network_s))
 
     def load(self, step: StepFrame, *, needs_rows: bool = False) -> bytes | SequenceFault:
@@ -239,6 +242,7 @@ class StageRunner:
         # A step that skips layers or replays rows does other work than its shape says. Its time would make a healthy
         # device look slow, at once or in later steps.
         is_partial = isinstance(self._backend, ExtendedStage) and self._backend.skips_layers(step.parts)
+        taken_rows = self._intake.taken_rows if self._intake else 0
         self.caches.enter(step)
         began = self._clock()
         with self._links.overlapping(step.rows):
@@ -252,10 +256,11 @@ class StageRunner:
             )
         self.caches.computed(step)
         self.steps += 1
+        self._was_prefilled = self._intake is not None and self._intake.taken_rows > taken_rows
         pause_s = began - self._computed_at
         self._computed_at = self._clock()
         has_finished = not on_device or self._a.device == "cpu"  # an accelerator may still compute what stays on it
-        if has_finished and not is_partial and not has_replayed(self._backend):
+        if has_finished and not (is_partial or self._was_prefilled or has_replayed(self._backend)):
             waited_s = 0.0 if self._group is None else self._group.spent_s
             self._step_log.add(step.parts, self._computed_at - began - waited_s, pause_s, attended_cells(self._backend))
         return output

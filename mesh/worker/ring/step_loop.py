@@ -55,8 +55,9 @@ from mesh.worker.ring.group import OpenGroup, open_group
 from mesh.worker.ring.links import RingChannels
 from mesh.worker.ring.migration import LayerMigration, StartThread, start_loader_thread
 from mesh.worker.ring.mirror import HotStandby
+from mesh.worker.ring.prefiller import Prefiller
 from mesh.worker.ring.ring import Ring
-from mesh.worker.ring.roles import check_roles, followers, is_background, stands_by
+from mesh.worker.ring.roles import check_roles, followers, has_prefiller, is_background, stands_by
 from mesh.worker.ring.sampler import SampleFunction
 from mesh.worker.speculative.loaded_model import LoadedDraftModel
 from transport import TransportError
@@ -378,6 +379,8 @@ class StepLoop(EpochLoop):
         self.links.forget()
         for follower in followers(command):
             self.links.drop_standby(follower)
+        if has_prefiller(command):
+            self.links.drop_prefiller()
 
     def _met(self, command: Connect) -> None:
         self.links.spare_lines(self._prepared().link.onward_bytes_per_s)
@@ -386,6 +389,8 @@ class StepLoop(EpochLoop):
         elif self._ring is not None:
             for follower in followers(command):
                 self._ring.mirror(follower, command.resumed)
+            if has_prefiller(command) and isinstance(self._ring, Ring):
+                self._ring.use_prefiller(command.resumed)
             if self._migration_command is None and any(
                 each.role in ("growth", "inputs") for each in command.neighbours
             ):
@@ -400,7 +405,7 @@ class StepLoop(EpochLoop):
         if stands_by(command):
             channel = self.links.previous
             assert channel is not None
-            return HotStandby(
+            return (Prefiller if assignment.prefill_times else HotStandby)(
                 assignment,
                 self._model,
                 self.links,

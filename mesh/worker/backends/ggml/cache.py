@@ -16,7 +16,7 @@ import msgpack
 
 from mesh.errors import RequestError
 from mesh.protocol.sequences import is_branch
-from mesh.worker.backends.contract import LOST_PREFIX, BatchSlice
+from mesh.worker.backends.contract import LOST_PREFIX, BatchSlice, Prefilled
 from mesh.worker.backends.ggml.context import Context
 from mesh.worker.backends.ggml.sequence_slots import SequenceSlots
 
@@ -129,6 +129,18 @@ class SequenceCache(SequenceSlots):
             with self._scratch() as scratch:
                 self._context.codec.restore(scratch, layers, positions)
                 self._call.llama_memory_seq_cp(self._memory, scratch, own, -1, -1)
+
+    def overwrite(self, part: BatchSlice, prefilled: Prefilled) -> bool:
+        """Fill the first layers of a slice that was just computed without them. Returns whether the records fit.
+
+        Raises RequestError if no sequence id is free, and ValueError or TypeError for malformed records.
+        """
+        for positions, *layers in zip(self._pieces(part), *map(msgpack.unpackb, prefilled.records), strict=True):
+            with self._scratch() as scratch:
+                has_cells = self._share(self._sequences[part.seq_id], scratch, positions)
+                if not (has_cells and self._context.codec.overwrite(scratch, layers)):
+                    return False
+        return True
 
     def _pieces(self, part: BatchSlice) -> list[range]:
         """Split a slice at the multiples of the sliding window: llama.cpp saves only a sequence's last window."""

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import lru_cache
 from itertools import pairwise
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 from gguf import GGMLQuantizationType
@@ -55,6 +55,14 @@ _POOLING_NONE, _POOLING_RANK = 0, 4
 _SOFTWARE_ROWS = 64
 
 
+class Shortcut(NamedTuple):
+    """The states before `layer` of one sequence's rows from `position` on, float32 [rows, width]."""
+
+    layer: int
+    position: int
+    states: np.ndarray
+
+
 class Context:
     """A stage's layers loaded in llama.cpp, with a KV cache of `cells` positions.
 
@@ -95,7 +103,14 @@ class Context:
         is_limited = a.size == 1 and placement.gpu is not None and is_software(lib, placement.gpu)
         self._text_rows = _SOFTWARE_ROWS if is_limited else self._max_rows
         self._rows = BatchArrays(self._max_rows, MAX_SEQUENCES)
-        self._a, self._hidden = a, held.hidden
+        self._a, self._hidden, self._vocab, self._outline, self._gpu = (
+            a,
+            held.hidden,
+            held.vocab,
+            held.outline,
+            placement.gpu,
+        )
+        self._shortcut: Shortcut | None = None
         self._context: int | None = None
         self._cut: GraphCut | None = None
         self._reuse: GraphReuse | None = None
@@ -218,8 +233,13 @@ class Context:
         tokens = None
         if self._a.first:
             tokens = given if self.sums is None else self.sums.own_tokens(given)
-        elif self._cut is not None:
-            self._cut.write(given)
+        if self._cut is not None:
+            shortcut = self._shortcut
+            self._cut.expect(len(given), self._a.start if shortcut is None else shortcut.layer)
+            if shortcut is not None:
+                self._cut.write(shortcut.states[positions - shortcut.position])
+            elif not self._a.first:
+                self._cut.write(given)
         # Only the first stage reads token ids, and only the last has outputs in llama.cpp's sense.
         self._rows.fill(tokens, positions, sequences, wanted if self._a.last else None)
         if self._cut is not None and self.mrope:
@@ -235,8 +255,32 @@ class Context:
         if self._reads_final_states:
             self._read(nextn_functions(self._lib).get, head_states)
         elif head_states.size:
-            self._taps.read(head_states)
+            self._taps.read(head_states, 0 if self._shortcut is None else self._shortcut.layer)
         return out
+
+    @contextmanager
+    def taking(self, shortcut: Shortcut) -> Iterator[None]:
+        """Within the block, a first stage computes only the layers behind a shortcut, whose rows it must be given.
+
+        The rows get their cells in the earlier layers too, but no keys, values or states. A stage that holds the whole
+        model begins to cut its graphs only now, which most such stages never need.
+        """
+        assert self._context is not None
+        outputs: AbstractContextManager[None] = nullcontext()
+        if is_new := self._cut is None:
+            self._cut = GraphCut(self._lib, self._a, self._outline, self._max_rows, self._taps, sums=None)
+            self._cut.start(self._context)
+            least = 16 * self.sequences * self._vocab
+            sizes = range(least, least + 4 * self._max_rows * self._hidden + 4 * self.sequences + 1)
+            outputs = untouched_outputs(self._lib, host_buffer_type(self._lib, self._gpu), sizes)
+        self._shortcut = shortcut
+        try:
+            with outputs:
+                yield
+        finally:
+            self._shortcut = None
+        if is_new:
+            self._reuse = GraphReuse(self._lib, self._context)
 
     @contextmanager
     def attending_both_ways(self, rows: int) -> Iterator[None]:

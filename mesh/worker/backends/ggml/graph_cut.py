@@ -53,6 +53,21 @@ class BatchRules(NamedTuple):
         return found
 
 
+class _HostInputs:
+    """A ggml buffer with an array of float32 for each of the `widths`, from which graphs read up to `max_rows` rows."""
+
+    def __init__(self, lib: Library, widths: Sequence[int], max_rows: int) -> None:
+        sizes = [-(-4 * max_rows * width // _ALIGNMENT) * _ALIGNMENT for width in widths]
+        self.buffer = lib.call.ggml_backend_buft_alloc_buffer(lib.call.ggml_backend_cpu_buffer_type(), sum(sizes) + 1)
+        if not self.buffer:
+            raise MemoryError(f"{sum(sizes)} bytes for hidden states: {lib.last_errors()}")
+        base = lib.call.ggml_backend_buffer_get_base(self.buffer)
+        self.arrays = [
+            np.frombuffer(memoryview((ctypes.c_char * size).from_address(base + sum(sizes[:index]))), np.float32)
+            for index, size in enumerate(sizes)
+        ]
+
+
 class GraphCut:
     """Makes one llama.cpp context compute only a stage's layers. Close it after that context is freed.
 
@@ -72,24 +87,34 @@ class GraphCut:
     ) -> None:
         """With `mrope` the rotary embedding reads the positions of `write_positions`, and not those of the batch."""
         self._lib, self._a, self._taps, self._sums = lib, a, taps, sums
-        self._incoming, self._outgoing = outline.cuts.get(a.start, ()), outline.cuts.get(a.end, ())
+        self._cuts, self._outgoing, self._max_rows = outline.cuts, outline.cuts.get(a.end, ()), max_rows
         self._hook = GraphHook(lib, self._edit)
         self._context: int | None = None
         self._allocating = ExitStack()  # until the first graph: the caches exist by then
         # Of the graph that was built last, which is the one that llama.cpp computes.
         self._results: list[int] = []
         self._rows = 0
-        widths = [*(state.width for state in self._incoming), *[AXES] * mrope]
-        sizes = [-(-4 * max_rows * width // _ALIGNMENT) * _ALIGNMENT for width in widths]
-        self._buffer = lib.call.ggml_backend_buft_alloc_buffer(lib.call.ggml_backend_cpu_buffer_type(), sum(sizes) + 1)
-        if not self._buffer:
-            raise MemoryError(f"{sum(sizes)} bytes for hidden states: {lib.last_errors()}")
-        base = lib.call.ggml_backend_buffer_get_base(self._buffer)
-        self._inputs = [
-            np.frombuffer(memoryview((ctypes.c_char * size).from_address(base + sum(sizes[:index]))), np.float32)
-            for index, size in enumerate(sizes)
-        ]
-        self._positions = self._inputs.pop().view(np.int32) if mrope else None
+        #: By the number of its rows, the layer with which the last such batch began. llama.cpp may reuse its graph.
+        self._starts: dict[int, int] = {}
+        #: By the layer with which they begin, the memory from which graphs read their incoming states.
+        self._inputs: dict[int, _HostInputs] = {}
+        self._positions = _HostInputs(lib, [AXES], max_rows) if mrope else None
+        self._begin_at(a.start)
+
+    def _begin_at(self, layer: int) -> None:
+        if layer not in self._inputs:
+            widths = [state.width for state in self._cuts.get(layer, ())]
+            self._inputs[layer] = _HostInputs(self._lib, widths, self._max_rows)
+        self._start, self._incoming = layer, self._cuts.get(layer, ())
+
+    def expect(self, rows: int, start: int) -> None:
+        """Announce the next batch's `rows`, and the layer with which it begins. Raises MemoryError."""
+        if start != self._start:
+            self._begin_at(start)
+        if self._starts.setdefault(rows, start) != start:
+            assert self._context is not None
+            self._hook.rebuild(self._context)
+            self._starts = {rows: start}
 
     @contextmanager
     def creating(self, params: Any, gpus: Sequence[int]) -> Iterator[None]:
@@ -116,11 +141,12 @@ class GraphCut:
 
     def write(self, rows: np.ndarray) -> None:
         """Set the next batch's incoming states from float32 [rows, width]."""
+        arrays = self._inputs[self._start].arrays
         if _fills_rows(self._incoming, rows):
-            self._inputs[0][: rows.size] = rows.ravel()
+            arrays[0][: rows.size] = rows.ravel()
             return
         first = 0
-        for state, memory in zip(self._incoming, self._inputs, strict=True):
+        for state, memory in zip(self._incoming, arrays, strict=True):
             own = rows[:, first : first + state.width].reshape(len(rows), state.outer, state.inner)
             memory[: own.size].reshape(state.outer, len(rows), state.inner)[:] = own.swapaxes(0, 1)
             first += state.width
@@ -131,7 +157,7 @@ class GraphCut:
         llama.cpp's cache thus keeps one position for each row, by which a sequence is forked, cut back and saved.
         """
         assert self._positions is not None
-        axes = self._positions[: AXES * positions.shape[1]].reshape(AXES, -1)
+        axes = self._positions.arrays[0].view(np.int32)[: AXES * positions.shape[1]].reshape(AXES, -1)
         axes[:-1], axes[-1] = positions, 0
 
     def check(self, rows: int) -> None:
@@ -158,8 +184,9 @@ class GraphCut:
     def close(self) -> None:
         """Free the hook and the memory for incoming states."""
         self._hook.close()
-        self._inputs, self._positions = [], None
-        self._lib.call.ggml_backend_buffer_free(self._buffer)
+        for inputs in filter(None, (*self._inputs.values(), self._positions)):
+            self._lib.call.ggml_backend_buffer_free(inputs.buffer)
+        self._inputs, self._positions = {}, None
 
     def _is_needed(self, tensor: GgmlTensor) -> bool:
         layer = layer_of(tensor.name.decode())
@@ -168,7 +195,7 @@ class GraphCut:
     def _edit(self, graph: ComputeGraph) -> None:
         self._allocating.close()
         self._rows = graph.rows
-        after, incoming = (0, []) if self._a.first else self._crossing(graph, self._a.start, self._incoming)
+        after, incoming = self._crossing(graph, self._start, self._incoming) if self._start else (0, [])
         until, outgoing = (sys.maxsize, []) if self._a.last else self._crossing(graph, self._a.end, self._outgoing)
         if self._sums is not None:
             self._sums.inspect(graph)
@@ -177,14 +204,16 @@ class GraphCut:
         self._taps.find(graph)
         fed, results = _storage(incoming), _storage(outgoing)
         views = [tensor for tensor in incoming if tensor not in fed]
+        inputs = self._inputs[self._start]
         copies = {
-            each: graph.feed(each, self._buffer, rows.ctypes.data) for each, rows in zip(fed, self._inputs, strict=True)
+            each: graph.feed(each, inputs.buffer, rows.ctypes.data)
+            for each, rows in zip(fed, inputs.arrays, strict=True)
         }
         for tensor in views:
             graph.reduce_to_view(tensor)
         self._results = [copies.get(tensor, tensor) for tensor in results]
         if self._positions is not None:
-            graph.feed_positions(AXES * self._rows, self._buffer, self._positions.ctypes.data)
+            graph.feed_positions(AXES * self._rows, self._positions.buffer, self._positions.arrays[0].ctypes.data)
         graph.keep([*copies.values(), *views], after, until)
         if self._sums is not None:
             sums = self._sums.insert(graph, {*self._results, *self._taps.tensors})

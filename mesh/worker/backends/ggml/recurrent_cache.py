@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from mesh.errors import RequestError
-from mesh.worker.backends.contract import BatchSlice
+from mesh.worker.backends.contract import BatchSlice, Prefilled
 from mesh.worker.backends.ggml.cache import SequenceCache
 from mesh.worker.backends.ggml.context import Context
 
@@ -90,6 +90,14 @@ class RecurrentCache(SequenceCache):
             with self._scratch() as scratch:
                 self._context.codec.restore(scratch, states, range(0))
                 self._copy_state(scratch, own)
+
+    def overwrite(self, part: BatchSlice, prefilled: Prefilled) -> bool:
+        """See `SequenceCache.overwrite`. The state that the slice has left is the sequence's own, and no snapshot's."""
+        if len(prefilled.states) != len(prefilled.records) or not super().overwrite(part, prefilled):
+            return False
+        with self._scratch() as scratch:
+            self._copy_state(self._sequences[part.seq_id], scratch)
+            return self._context.codec.overwrite(scratch, prefilled.states)
 
     def _share(self, source: int, target: int, positions: range) -> bool:
         if self._copies_whole:

@@ -78,6 +78,12 @@ class StateCodec:
 
     def read(self, sequence: int | None) -> SerialisedState:
         """Copy llama.cpp's `sequence`, or with None its whole cache, to the host. Raises RuntimeError."""
+        state = self._listed(sequence)
+        read_spans(self._lib, self._own(state.reads), self._gap_bytes)
+        return state
+
+    def _listed(self, sequence: int | None) -> SerialisedState:
+        """As `read`, but only the skeleton is filled in: the reads are not carried out."""
         call, which = self._lib.call, () if sequence is None else (sequence,)
         get_size = call.llama_state_seq_get_size if which else call.llama_state_get_size
         get_data = call.llama_state_seq_get_data if which else call.llama_state_get_data
@@ -86,7 +92,6 @@ class StateCodec:
             size = get_data(self.context, state.ctypes.data, state.nbytes, *which)
         if not size:
             raise RuntimeError(f"llama.cpp gave no state of a sequence: {self._lib.last_errors()}")
-        read_spans(self._lib, self._own(reads), self._gap_bytes)
         return SerialisedState(state[:size], reads)
 
     def write(self, sequence: int | None, state: np.ndarray) -> bool:
@@ -104,8 +109,35 @@ class StateCodec:
         """Return a record for each layer of all that llama.cpp's `sequence` holds. Raises RuntimeError."""
         with holding_back(self._lib, [placeholder_buffer(self._lib, self._buffer_type)]) as absent:
             state, reads = self.read(sequence)
-        tensors = {each.tensor for each in reads}
-        layers = {each: self._tensors.get(storage_of(each)) for each in tensors}
+        skeleton, runs = self._split(state, reads, absent)
+        packed = msgpack.packb(skeleton)
+        return [msgpack.packb((packed, runs.get(layer, ()))) for layer in self._layers]
+
+    def overwrite(self, sequence: int, records: Sequence[bytes]) -> bool:
+        """Write another context's records of the first layers into the cells that llama.cpp's `sequence` has here.
+
+        Returns False, and writes nothing, unless they have the same positions in the same order and form.
+        """
+        with holding_back(self._lib, [placeholder_buffer(self._lib, self._buffer_type)]) as absent:
+            state, places = self._listed(sequence)
+        skeleton, runs = self._split(state, places, absent)
+        layers = self._layers[: len(records)]
+        for layer, record in zip(layers, records, strict=True):
+            packed, theirs = msgpack.unpackb(record)
+            is_alike = _is_alike(skeleton, msgpack.unpackb(packed), sequence)
+            if not is_alike or _extents(theirs) != _extents(runs.get(layer, ())):
+                return False
+            for offset, data in theirs:
+                state.data[offset : offset + len(data)] = data
+        writes = [each for each in places if self._tensors[storage_of(each.tensor)] in layers]
+        write_spans(self._lib, writes, self._gap_bytes)
+        return True
+
+    def _split(
+        self, state: np.ndarray, reads: Sequence[Transfer], absent: Sequence[Transfer]
+    ) -> tuple[list[_Run], dict[int | None, list[_Run]]]:
+        """Split a state into its skeleton and the runs of each layer. Raises RuntimeError."""
+        layers = {tensor: self._tensors.get(storage_of(tensor)) for tensor in {each.tensor for each in reads}}
         if None in layers.values():
             raise RuntimeError("llama.cpp has a cache that belongs to no layer")
         skeleton: list[_Run] = []
@@ -117,8 +149,7 @@ class StateCodec:
             done = start + size
             runs.setdefault(layers.get(tensor), []).append((start, data[start:done]))
         skeleton.append((done, data[done:]))
-        packed = msgpack.packb(skeleton)
-        return [msgpack.packb((packed, runs.get(layer, ()))) for layer in self._layers]
+        return skeleton, runs
 
     def restore(self, sequence: int, records: Sequence[bytes], positions: range) -> None:
         """Replace llama.cpp's `sequence` by records of `positions`. Raises RequestError if they do not fit."""
@@ -156,3 +187,20 @@ def _arrangement(skeleton: Sequence[_Run], positions: range) -> tuple[tuple[int,
     words = np.frombuffer(b"".join(data for _, data in skeleton), np.int32)
     is_cell = (words[1:] == 1) & (positions.start <= words[:-1]) & (words[:-1] < positions.stop)
     return tuple(offset for offset, _ in skeleton), words[:-1][is_cell].tobytes()
+
+
+def _is_alike(own: Sequence[_Run], other: Sequence[_Run], sequence: int) -> bool:
+    """Whether the skeletons of two first stages differ only in the id of their sequence, which is `sequence` here."""
+    if _extents(own) != _extents(other):
+        return False
+    mine, theirs = (np.frombuffer(b"".join(data for _, data in each), np.int32) for each in (own, other))
+    return bool(((mine == theirs) | (mine == sequence)).all())
+
+
+def _extents(runs: Sequence[_Run]) -> list[tuple[int, int]]:
+    """The start and the end of the bytes that some runs cover. Cells that lie apart on a device are adjacent here."""
+    extents: list[tuple[int, int]] = []
+    for offset, data in runs:
+        start = extents.pop()[0] if extents and extents[-1][1] == offset else offset
+        extents.append((start, offset + len(data)))
+    return extents

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -30,6 +31,7 @@ from mesh.worker.backends.ggml.files.shards import shard_of
 from mesh.worker.backends.ggml.files.slices import EMBEDDING, GGUFModel, GgufSlice, Model, cut
 from mesh.worker.backends.ggml.group import META, refused
 from mesh.worker.backends.ggml.image_features import ImageFeatures
+from mesh.worker.backends.ggml.intake import GgmlIntake
 from mesh.worker.backends.ggml.library import Buffers, Library, library
 from mesh.worker.backends.ggml.passes import TileRows, passes
 from mesh.worker.backends.ggml.placeholders import batches_transfers
@@ -76,6 +78,9 @@ class GgmlStage(WholeStage):
         self.numeric_class += f" on {context.backend}" if context.backend else ""
         self.numeric_class += f" with a {a.cache.cache_format} KV cache" if a.cache.cache_format else ""
         self.cache_layout = _cache_layout(a, held, context)
+        is_alone = a.size == 1 and not (a.ggml_members or a.whole_models)
+        has_intake = a.first and is_alone and self.cache_layout and not context.copies_whole
+        self.intake = GgmlIntake(a, held, context, self._cache, self.cache_layout) if has_intake else None
         #: The state slots of a recurrent model that saving and swapping borrow, so that no snapshot may have them.
         self.scratch_slots = 2
         #: The bytes that llama.cpp has allocated, by buffer type ("CUDA0", "CPU") and use, and by type alone.
@@ -150,10 +155,8 @@ class GgmlStage(WholeStage):
         return self._with_taps(self._run(parts, rows, given), parts, rows, taps)
 
     def _run(self, parts: Sequence[BatchSlice], rows: BatchRows, given: np.ndarray) -> BatchOutput:
-        if self._checks_rows:
-            output = self._forward_checked(parts, rows, given)
-        else:
-            output = self._output(self._compute(parts, rows, given), rows)
+        run = partial(self._forward_checked if self._checks_rows else self._forward_plain, parts, rows, given)
+        output = run() if self.intake is None else self.intake.forward(parts, run)
         self.layers_computed += self._a.end - self._a.start
         if self._swapping is not None:
             self._swapping.tidy(parts)
@@ -292,6 +295,9 @@ class GgmlStage(WholeStage):
     def _empty(self, rows: BatchRows) -> np.ndarray:
         is_score = rows.pooled and self._context.ranks
         return np.empty((len(rows.owners), 1), np.float32) if is_score else super()._empty(rows)
+
+    def _forward_plain(self, parts: Sequence[BatchSlice], rows: BatchRows, given: np.ndarray) -> BatchOutput:
+        return self._output(self._compute(parts, rows, given), rows)
 
     def _forward_checked(self, parts: Sequence[BatchSlice], rows: BatchRows, given: np.ndarray) -> BatchOutput:
         """Compute a batch, and leave no NaN in the cache.

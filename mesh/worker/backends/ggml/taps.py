@@ -37,13 +37,17 @@ class GraphTaps:
         found = (graph.cut_before(layer) or final * (layer == self._depth) for layer in self._layers)
         self.tensors = [tensor and storage_of(tensor) for tensor in found]
 
-    def read(self, out: np.ndarray) -> None:
+    def read(self, out: np.ndarray, start: int = 0) -> None:
         """Copy the taps of the last batch, which has ended, to float32 [rows, width]. Raises WorkerError.
+
+        If the batch began at the layer `start`, the taps up to there are left out.
 
         Of several residual streams, as DeepSeek-V4 has them, heads read the mean.
         """
         rows, hidden = len(out), self._hidden
         for index, (layer, tensor) in enumerate(zip(self._layers, self.tensors, strict=True)):
+            if layer <= start:
+                continue
             shape = list(GgmlTensor.from_address(tensor).lengths) if tensor else [0] * 4
             streams = shape[1] if shape[2] == rows else 1
             is_float32 = tensor and self._lib.call.ggml_nbytes(tensor) == 4 * rows * streams * hidden

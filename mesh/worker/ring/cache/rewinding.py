@@ -25,6 +25,7 @@ from mesh.worker.backends.contract import (
     attended_cells,
     cache_layout,
     head_of,
+    intake_of,
 )
 from mesh.worker.backends.extended_stage import ExtendedStage
 from mesh.worker.blame import fault_of_request
@@ -92,7 +93,7 @@ class RewindingStage:
         self.numeric_class = recurrent.numeric_class
         self.quantisation_error = recurrent.quantisation_error
         self.hidden, self.vocab = recurrent.hidden, recurrent.vocab
-        self.head = head_of(recurrent)
+        self.head, self.intake = head_of(recurrent), intake_of(recurrent)
         #: Whether the last step replayed any rows.
         self.has_replayed = False
         self._inner = recurrent

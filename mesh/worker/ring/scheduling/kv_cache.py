@@ -100,6 +100,14 @@ class KVCacheManager:
         self._num_lent = positions
         return True
 
+    def make_room(self, positions: int) -> bool:
+        """Free so many positions and a sequence until the next step, if evicting prefixes does. Returns whether."""
+        if self._num_lent or len(self._running) >= self._max_sequences or not self._make_space(positions):
+            return False
+        while len(self._running) + len(self._prefix_cache.prefixes) >= self._max_sequences:
+            self._evict()
+        return True
+
     def cache_prefix(self, seq: SequenceState) -> None:
         """Put a finished request's sequence into the prefix cache, or drop it if unsuitable. Call `free` afterwards."""
         if self._rewinds and seq.num_computed_tokens >= MIN_PREFIX_TOKENS and not seq.params.uncached:

@@ -31,12 +31,13 @@ from mesh.protocol.disk_tier import MIN_DISK_TOKENS
 from mesh.protocol.images import chunk_end
 from mesh.protocol.sequences import PREFIX
 from mesh.protocol.worker import ResumeRequest, WorkerRequest
-from mesh.worker.backends.contract import LOST_PREFIX, MAX_SEQUENCES, BatchSlice
+from mesh.worker.backends.contract import LOST_PREFIX, MAX_SEQUENCES, BatchSlice, Prefilled
 from mesh.worker.ring.cache.prefix_cache import CachedPrefix
 from mesh.worker.ring.cache.snapshots import MIN_SPLIT_PROMPT, PROMPT_TAIL, SnapshotPlanner
 from mesh.worker.ring.frames import ResultFrame, SampledTokens, SamplingSetup, StepFrame
 from mesh.worker.ring.scheduling.chains import ChainSpeculation
 from mesh.worker.ring.scheduling.chunks import CHUNK, SCORED_CHUNK, PrefillChunker
+from mesh.worker.ring.scheduling.delegation import Delegation
 from mesh.worker.ring.scheduling.disk_tier import DiskTier
 from mesh.worker.ring.scheduling.kv_cache import KVCacheManager
 from mesh.worker.ring.scheduling.micro_batches import MicroBatches
@@ -55,10 +56,11 @@ _IDLE_CHUNK_PASSES: Final = 6.0
 
 
 class PlannedStep(NamedTuple):
-    """A step to push through the ring, and the token ids of its rows."""
+    """A step to push through the ring, the token ids of its rows, and what a prefiller has computed of them."""
 
     step: StepFrame
     tokens: list[int]
+    prefilled: Prefilled | None = None
 
 
 class Scheduler:
@@ -98,6 +100,8 @@ class Scheduler:
     ) -> None:
         #: Sequences that all stages are to drop before the next step.
         self.ended: list[int] = []
+        #: Set while the ring has a prefiller.
+        self.delegation: Delegation | None = None
         self._disk = disk
         self._context = context
         self._vocabulary = vocabulary
@@ -196,6 +200,8 @@ class Scheduler:
                     self._remove(seq)
                     return seq.seq_id
                 seq.is_cancelled = True
+                if self.delegation is not None:
+                    self.delegation.forget(seq)
                 if not seq.chunks:
                     self._finish(seq)
                 elif seq in self._prefill:  # a fork could overtake the chunks in flight
@@ -225,6 +231,10 @@ class Scheduler:
         self._admit()
         return None
 
+    def make_room(self, positions: int) -> bool:
+        """See `KVCacheManager.make_room`. Sequences to drop are added to `ended`."""
+        return self._cache.make_room(positions)
+
     def text(self, seq_id: int) -> Sequence[int]:
         """Return the tokens of a running or prefix-cached sequence; none for an unknown id."""
         seq = self._running.get(seq_id) or self._cache.prefixes.get(seq_id)
@@ -241,7 +251,7 @@ class Scheduler:
 
     def take(self, result: ResultFrame, waited_s: float = 0.0) -> None:
         """Apply a step's result, which queued here for `waited_s`. Sequences to drop are added to `ended`."""
-        now, chunked = self._clock(), 0
+        now, chunked, prefilled = self._clock(), 0, 0
         for sampled in result.sampled:
             seq = self._running.get(sampled.seq_id)
             if seq is None:
@@ -250,7 +260,10 @@ class Scheduler:
             if seq.chunks:
                 self._chunks_in_flight -= 1
                 positions = seq.chunks.popleft()
-                chunked += 0 if seq.num_computed_tokens in seq.loads else positions  # a load's time predicts no chunk's
+                if seq.num_computed_tokens in seq.prefilled:
+                    prefilled += positions
+                elif seq.num_computed_tokens not in seq.loads:  # a load's time predicts no chunk's
+                    chunked += positions
                 seq.num_computed_tokens += positions
             else:
                 self._micro_batches.end(sampled.seq_id, now, result.slowest_s, result.queued_s + waited_s)
@@ -266,6 +279,8 @@ class Scheduler:
                 self._disk.save(seq)
         if chunked:
             self._chunks.took(chunked, result.slowest_s)
+        if self.delegation is not None and (chunked or prefilled):
+            self.delegation.took(chunked + prefilled, result.slowest_s, was_prefilled=prefilled > 0)
 
     def _append_tokens(self, seq: SequenceState, sampled: SampledTokens, result: ResultFrame) -> None:
         if sampled.ordinal != seq.ordinal:
@@ -417,7 +432,7 @@ class Scheduler:
         if not self._prefill:
             return None
         oldest = None if is_packed else min(self._prefill, key=lambda seq: seq.preemption_order)
-        served = None
+        served, within_s = None, math.inf if len(self._running) == 1 else self._longest_s()
 
         def turn(seq: SequenceState) -> tuple[bool, int]:
             return seq is not oldest, len(seq.tokens) - seq.position if seq.entered else -1
@@ -430,6 +445,8 @@ class Scheduler:
                     continue
                 seq.prefix_donor = None
             if self._disk is not None and self._disk.holds_back(seq, self._cache.in_memory):
+                continue
+            if self.delegation is not None and self.delegation.holds_back(seq, self._prefill, within_s):
                 continue
             if seq.chunks and self._must_drain(seq):
                 continue
@@ -460,7 +477,12 @@ class Scheduler:
         self._micro_batches.delay()
         step = StepFrame([], [], [], [], [])
         packs = (not seq.entered or bool(seq.bounds)) and not seq.loads
+        is_new, prefilled = not seq.entered, None
         self._enter(seq, step)
+        if self.delegation is not None:
+            size, prefilled = self.delegation.take(seq, size, is_new=is_new)
+        if prefilled is not None:
+            seq.prefilled.add(seq.position)
         # With `confirmed` a prompt may turn bulk. A resumed one must not: others' chunks travel in its steps.
         step = step._replace(load=seq.next_load, confirmed=0 if seq.bounds else seq.num_computed_tokens)
         tokens = self._add_chunk(seq, size, step)
@@ -474,7 +496,7 @@ class Scheduler:
             tokens += self._add_chunk(follower, size, step)
         if self._streams:
             self._chunked_s += self._chunks.expected_s(len(tokens), self._micro_batches.slowest_s)
-        return PlannedStep(step, tokens)
+        return PlannedStep(step, tokens, prefilled)
 
     def _enter(self, seq: SequenceState, step: StepFrame) -> None:
         """Add to a request's first step its sampling settings, and the fork that it starts from."""
@@ -521,6 +543,8 @@ class Scheduler:
         if end < len(seq.tokens):
             self._prefill.append(seq)
             self._fed = seq
+        elif self.delegation is not None:
+            self.delegation.forget(seq)
         wanted = end - start if seq.wants_prompt_logprobs else int(end == len(seq.tokens) and not seq.pooled)
         step.parts.append(self._part(seq, end - start, wanted=wanted))
         seq.position = end
@@ -602,6 +626,8 @@ class Scheduler:
         self._micro_batches.forget(seq.seq_id)
         if self._disk is not None:
             self._disk.forget(seq)
+        if self.delegation is not None:
+            self.delegation.forget(seq)
         self._speculation.forget(seq)
         self._chunks_in_flight -= len(seq.chunks)
         seq.chunks.clear()

@@ -60,6 +60,9 @@ class SequenceState:
         self.moved_from = 0
         #: The segments that stages load from disk, by their first position. No prefill chunk runs into one.
         self.loads: dict[int, Load] = {}
+        #: Whether a prefiller may compute its first layers, and the positions of the chunks in the ring where one has.
+        self.may_delegate = True
+        self.prefilled: set[int] = set()
         #: How often it has started anew after a possible cache miss (`DiskTier.may_have_missed`).
         self.misses = 0
         #: Whether it was cancelled, and only waits for its chunks in flight before it goes into the prefix cache.
@@ -86,17 +89,18 @@ class SequenceState:
         """
         self.seq_id, self.entered, self.is_bulk, self.bounds = seq_id, False, False, tuple(starts)
         self.position = self.num_computed_tokens = self.prefill_start = min(starts, default=0)
-        self.forked_from, self.moved_from, self.loads = 0, 0, {}
+        self.forked_from, self.moved_from, self.loads, self.prefilled = 0, 0, {}, set()
 
     @property
     def num_resumed(self) -> int:
         """The fewest positions cached from an earlier epoch, among the stages that cache any."""
         return min(filter(None, self.bounds), default=0)
 
-    def chunk(self, limit: int) -> int:
-        """Return the length of the next prefill chunk, at most `limit`."""
+    def chunk(self, limit: int, start: int | None = None) -> int:
+        """Return the length of the next prefill chunk, or of the one from `start` on, at most `limit`."""
+        start = self.position if start is None else start
         ends = (*self.bounds, *self.loads, self.tail_start, len(self.tokens))
-        return min(limit, *(end - self.position for end in ends if end > self.position))
+        return min(limit, *(end - start for end in ends if end > start))
 
     @property
     def next_load(self) -> Load | None:
