@@ -14,6 +14,7 @@ from topology.cost.computing import PREFILL_TOKENS
 from topology.explain.eviction import RunningJob
 from topology.model import ModelSpec
 from topology.recovery.mirror_offer import MirrorOffer
+from topology.recovery.prefiller_offer import PrefillerOffer
 from topology.replan.alike import levelled
 from topology.replan.inventory import Inventory
 from topology.replan.measured import MeasuredRing, corrected
@@ -149,6 +150,24 @@ class FindMirrors(_PlannerRequest[list[MirrorOffer]]):
 
         given = self.snapshot, self.plan, Constraints.parse(self.constraints)
         return list(idle_mirrors(*given, positions=self.positions, idle=self.idle, origin=self.origin))
+
+
+class FindPrefiller(_PlannerRequest[PrefillerOffer]):
+    """The arguments of `topology.prefillers.find_prefiller`. The snapshot has the ring's memory as taken."""
+
+    snapshot: Snapshot
+    plan: Plan
+    constraints: dict[str, Any]
+    vacant: list[str]
+    origin: str
+    typical: TypicalRequest
+
+    def run(self) -> PrefillerOffer:
+        """Choose the ring's prefiller."""
+        from topology.prefillers import find_prefiller
+
+        given = self.snapshot.with_freed(self.plan.memory_bytes), self.plan, Constraints.parse(self.constraints)
+        return find_prefiller(*given, vacant=self.vacant, origin=self.origin, typical=self.typical)
 
 
 class PredictLosses(_PlannerRequest[str]):

@@ -379,6 +379,8 @@ class PassTimings(TypedDict, total=False):
     accepted: int
     #: How many tokens of the prompt came from the prefix cache.
     cached: int
+    #: For how many tokens of the prompt a prefiller has computed the first layers.
+    prefilled: int
 
 
 class Timings(PassTimings, total=False):
@@ -586,7 +588,7 @@ class RingReport(TypedDict):
 
 
 class StandbyReport(TypedDict):
-    """A standby or a mirror of a job."""
+    """A standby, a mirror or a prefiller of a job."""
 
     #: The id of its ring.
     ring: str
@@ -596,8 +598,10 @@ class StandbyReport(TypedDict):
     why: str
     #: None if no device was found for it.
     worker: WorkerReport | None
-    #: Whether it is a mirror that nobody has asked for.
+    #: Whether it is a mirror or a prefiller, which nobody has asked for.
     automatic: bool
+    #: Whether it is a prefiller, which takes nothing over.
+    prefills: bool
 
 
 class ShortfallReport(TypedDict):

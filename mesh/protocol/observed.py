@@ -47,6 +47,7 @@ class SeenStandby(Struct, frozen=True):
     why: str
     worker: SeenWorker | None
     automatic: bool
+    prefills: bool = False
 
 
 class Shortfall(Struct, frozen=True):

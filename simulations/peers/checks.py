@@ -553,7 +553,7 @@ def names_lead_to_their_content(simulation: CheckedRun) -> Iterator[str]:
 
 
 def workers_are_those_of_plans(simulation: CheckedRun) -> Iterator[str]:
-    """The running workers are exactly those of the serving jobs' plans: one for each shard, standby and mirror.
+    """The running workers are exactly those of the serving jobs' plans: one for each shard and for each spare.
 
     Only idle workers may run beside them.
     """
@@ -564,8 +564,15 @@ def workers_are_those_of_plans(simulation: CheckedRun) -> Iterator[str]:
         (job.id, each.key)
         for job in (ring for first in owned for ring in first.job.rings)
         if job.plan is not None and job.state == "ready"
-        for workers in (job.plan.workers, job.standbys.without_failed(job.standbys.with_mirrors(job.plan)).standbys)
+        for workers in (job.plan.workers, job.standbys.without_failed(job.plan).standbys)
         for each in workers
+    )
+    planned.update(
+        (ring.id, key)
+        for first in owned
+        for ring in first.job.rings
+        if ring.state == "ready"
+        for key in ring.standbys.for_plan(ring.plan).automatic_bytes
     )
     there = Counter(
         (each.job.partition("/")[2], each.name)

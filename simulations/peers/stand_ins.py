@@ -18,7 +18,7 @@ from mesh.daemon.owner.restart.stored import StoredJob
 from mesh.errors import ConfigError
 from mesh.frontend.calls import DecodeTokens, HelperRequest, OpenTokenizer, PreparePrompt, TokenizePrompt
 from mesh.frontend.operations import HelperOperations
-from mesh.frontend.planning import FindMirrors, MakePlan, RestoreGoal, SpreadLayers
+from mesh.frontend.planning import FindMirrors, FindPrefiller, MakePlan, RestoreGoal, SpreadLayers
 from mesh.gossip.membership.absent import KnownSite
 from mesh.names.fingerprint import Fingerprint
 from mesh.protocol.prefixes import prefix_hashes
@@ -153,7 +153,7 @@ class Planner:
                 is_first = self.first_typical is not None and request.previous is None
                 asked = structs.replace(request, typical=self.first_typical) if is_first else request
                 return self._plan(_rounded(asked) if self.rounds else asked)
-            case RestoreGoal() | SpreadLayers() | FindMirrors():
+            case RestoreGoal() | SpreadLayers() | FindMirrors() | FindPrefiller():
                 await trio.sleep(PLANNING_S)
                 return self._operations.answer(decode(encode(request.message())))
             case PreparePrompt():

@@ -80,6 +80,8 @@ def placement(plan: Plan) -> str:
     for standby in plan.standbys:
         stage = plan.stages[standby.stage]
         parts.append(f"standby {standby.key} (layers {stage.start}-{stage.end - 1})")
+    if plan.prefiller is not None:
+        parts.append(f"prefiller {plan.prefiller.shard.key} (layers 0-{plan.prefiller.end - 1})")
     return "; ".join(parts)
 
 

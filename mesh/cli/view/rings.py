@@ -26,13 +26,15 @@ def ring_lines(job: JobStatus, model: ModelSpec) -> Iterator[str]:
         name = f"ring {number}{', while the load lasts,' * ring['follows_load']}"
         yield _line(name, ring["state"], ", ".join(map(described, ring["workers"])), ring["why"])
         for standby in (each for each in job.standbys if each["ring"] == ring["id"]):
-            name, worker = f"its {'mirror' if standby['automatic'] else 'standby'}", standby["worker"]
+            kind = "prefiller" if standby["prefills"] else "mirror" if standby["automatic"] else "standby"
+            name, worker = f"its {kind}", standby["worker"]
             yield _line(name, standby["state"], described(worker) if worker else "", standby["why"])
 
 
 def redundancy(job: JobStatus) -> str:
     """How many rings and standbys are ready, such as "1 of 2 rings ready". Empty for one ring without standbys."""
-    kinds = {"rings": job.rings if job.rings[1:] else (), "standbys": job.standbys}
+    standbys = [each for each in job.standbys if not each["prefills"]]
+    kinds = {"rings": job.rings if job.rings[1:] else (), "standbys": standbys}
     counts = [
         f"{sum(each['state'] == JobState.READY for each in parts)} of {len(parts)} {kind}"
         for kind, parts in kinds.items()

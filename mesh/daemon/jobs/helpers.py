@@ -38,7 +38,15 @@ from mesh.frontend.calls import (
     TokenisedPrompt,
     TokenizePrompt,
 )
-from mesh.frontend.planning import FindMirrors, LoadPlanner, MakePlan, PredictLosses, RestoreGoal, SpreadLayers
+from mesh.frontend.planning import (
+    FindMirrors,
+    FindPrefiller,
+    LoadPlanner,
+    MakePlan,
+    PredictLosses,
+    RestoreGoal,
+    SpreadLayers,
+)
 from mesh.models.details import ModelDetails
 from mesh.protocol.modelfile import Modelfile
 from mesh.wire.v1 import mesh_pb2
@@ -46,6 +54,7 @@ from topology import Constraints, Plan, Snapshot, TopologyError, TypicalRequest
 from topology.explain.eviction import RunningJob
 from topology.model import ModelSpec
 from topology.recovery.mirror_offer import MirrorOffer
+from topology.recovery.prefiller_offer import PrefillerOffer
 from topology.replan.inventory import Inventory
 from topology.replan.measured import MeasuredRing
 
@@ -173,6 +182,10 @@ class Helpers:
     ) -> list[MirrorOffer]:
         """Run `topology.recovery.idle_mirrors` in a helper process. Raises MeshError."""
         return await self._ask(FindMirrors(snapshot, plan, dict(constraints.to_dict()), positions, idle, origin))
+
+    async def prefiller(self, request: FindPrefiller) -> PrefillerOffer:
+        """Run `topology.prefillers.find_prefiller` in a helper process. Raises MeshError."""
+        return await self._ask(request)
 
     async def losses(self, snapshot: Snapshot, jobs: Sequence[Mapping[str, Any]], lost: Sequence[str]) -> str:
         """Predict what losing the sites `lost` would do to `jobs`.

@@ -416,7 +416,8 @@ class OwnedJob(RingSet):
 
     def _plan_json(self) -> str:
         """The job's plan as JSON. Cached, because every change of the job is sent to every watcher."""
-        key = self.plan, self.mirrors, *((ring.plan, ring.is_placed, ring.is_ready) for ring in self.rings)
+        rings = ((ring.plan, ring.is_placed, ring.is_ready, ring.standbys.placed_prefiller) for ring in self.rings)
+        key = self.plan, self.mirrors, *rings
         if key != self._plan_cache[0]:
             plan = self.shown_plan
             self._plan_cache = key, json.dumps(plan.to_dict()) if plan else ""

@@ -6,7 +6,7 @@ The status, the problems, the events, the metrics and the dashboard of every sit
 - a standby that has no place, that has failed, or whose worker or site is gone;
 - its goal, while it serves and `survive` is unmet.
 
-It lacks nothing that loads for the first time, moves or sleeps, and no ring or mirror that nobody has asked for.
+It lacks nothing that loads for the first time, moves or sleeps, and no ring or spare that nobody has asked for.
 """
 
 from __future__ import annotations
@@ -106,6 +106,10 @@ def _standbys(ring: RingState, look: _Look) -> Iterator[SeenStandby]:
             why = f"its worker on {standby.key} has failed, and is tried again"
         state = MISSING if why else _READY if standby.key in known.ready else _LOADING
         yield SeenStandby(ring.id, state, why, worker, automatic=standby not in plan.standbys)
+    if (prefiller := known.prefiller) is not None:
+        worker = look(ring.id, prefiller.shard.key, Stage(0, prefiller.end, (prefiller.shard,)))
+        state = _READY if known.is_prefiller_ready else _LOADING
+        yield SeenStandby(ring.id, state, "", worker, automatic=True, prefills=True)
     # The standbys of a goal are one means among others, and the goal's own state says whether they suffice.
     for _ in range(min(ring.job.asked.standbys, ring.wanted.standbys) - len(plan.standbys)):
         yield SeenStandby(

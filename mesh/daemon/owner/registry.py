@@ -806,10 +806,10 @@ class Registry:
         if math.isinf(job.quota_bytes) or (not job.quota_bytes and submitter.startswith(LOCAL)):
             return math.inf
         jobs = self.jobs_of(User(submitter))
-        mirror_bytes = sum(mirror.offer.standby.memory_bytes for owned in jobs for mirror in owned.mirrors)
+        automatic_bytes = sum(sum(owned.automatic_bytes.values()) for owned in jobs)
         job_bytes = sum(owned.charged_bytes for owned in jobs)
         replica_bytes = sum(sum(plan.needed_bytes.values()) for owned in jobs for plan in owned.scaled_plans.values())
-        return job.quota_bytes - job_bytes - mirror_bytes - replica_bytes
+        return job.quota_bytes - job_bytes - automatic_bytes - replica_bytes
 
     def will_free_memory(self) -> bool:
         """Whether any of these jobs is about to free memory."""

@@ -491,12 +491,17 @@ class RingSet(Lifecycle):
         return tuple(mirror for ring in self.rings for mirror in ring.standbys.mirrors)
 
     @property
+    def automatic_bytes(self) -> dict[str, int]:
+        """The memory of all rings' automatic mirrors and prefillers, by worker (`site/device`)."""
+        return {key: size for ring in self.rings for key, size in ring.standbys.automatic_bytes.items()}
+
+    @property
     def shown_plan(self) -> Plan | None:
-        """The plan as users see it: the `lead` first, with automatic mirrors, and with the rings that follow load."""
+        """The plan as users see it: the `lead` first, with its automatic spares, and the rings that follow load."""
         if self.plan is None or not self.rings:
             return self.plan
         lead, *others = self._lead_first(list(self.rings))
-        first = self.with_redundancy(lead.standbys.with_mirrors(lead.plan or self.plan))
+        first = self.with_redundancy(lead.standbys.with_prefiller(lead.standbys.with_mirrors(lead.plan or self.plan)))
         scaled = (
             f"a replica runs at {', '.join(plan.sites)} while the load lasts" for plan in self.scaled_plans.values()
         )

@@ -18,6 +18,7 @@ _MAX_S: Final = 1e6
 Seconds = Annotated[float, Meta(ge=0, le=_MAX_S)]
 #: The maximum number of a request's pauses that are listed individually. Further ones count only in the totals.
 MAX_PAUSES: Final = 8
+_COUNTED: Final = ("drafted", "accepted", "cached", "prefilled")
 
 
 @dataclass
@@ -41,7 +42,7 @@ class Timeline:
     computed_s: float = 0.0
     code_rms: float = 0.0
     code_worst: float = 0.0
-    #: Tokens `drafted`, those of them `accepted`, and tokens of the prompt that were `cached`.
+    #: Tokens `drafted`, those of them `accepted`, and tokens of the prompt that were `cached` or `prefilled`.
     counted: Counter[str] = field(default_factory=Counter)
     #: The passes that verified draft tokens, and the tokens for which every draft was wrong.
     drafts: int = 0
@@ -87,7 +88,7 @@ class Timeline:
             stages = dict(zip(self.ring, map(_spent, measured.get("stages", ())), strict=False))
             links = dict(zip(zip(self.ring, following, strict=True), map(_seconds, measured["links"]), strict=False))
             rms, worst = (_seconds(measured.get(name, 0.0)) for name in ("code_rms", "code_worst"))
-            counted = {name: _count(measured[name]) for name in ("drafted", "accepted", "cached") if name in measured}
+            counted = {name: _count(measured[name]) for name in _COUNTED if name in measured}
         except ValueError, TypeError, KeyError, AttributeError, OverflowError:
             return {}
         self.turns += 1

@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 import numpy as np
@@ -32,8 +33,10 @@ from simulations.peers.tokens import (
     next_token,
     state_after,
 )
+from simulations.peers.workers.intake import HashIntake
 from simulations.peers.workers.process import SegmentationFault, SimulatedWorker
 from simulations.peers.workers.timing import SimulatedGroup, stage_of
+from topology.cost.prefiller import HANDLED_BYTES_PER_S
 from topology.cost.weights import kv_bytes, spanned_bytes
 from topology.model import GGML, JAX, ModelSpec
 from topology.network.encodings import coded_bytes
@@ -84,7 +87,14 @@ class HashBackend:
         self._row_in = _row_format(model, assignment.link.code_in)
         self._row = _row_format(model, assignment.link.code)
         self._alone = SimulatedGroup(worker, {worker: assignment}, {})
-        self.weight_bytes = _weight_bytes(model, stage_of(model, {worker: assignment}))
+        stage = stage_of(model, {worker: assignment})
+        self.weight_bytes = _weight_bytes(model, stage)
+        is_alone = assignment.size == 1 and not assignment.members
+        self.intake = HashIntake() if assignment.first and is_alone and assignment.backend == GGML else None
+        #: What one position takes in one layer.
+        self._position_bytes = kv_bytes(model, stage.rank0.kv_heads[1] - stage.rank0.kv_heads[0], 1)
+        if (form := model.format(stage.rank0.held)) is not None:
+            self._position_bytes = round(self._position_bytes * model.cached_bytes(form) / model.element_bytes)
         self._closed = False
         #: By sequence, the token and the hash of each position.
         self._cache: dict[int, tuple[list[int], list[int]]] = {}
@@ -114,7 +124,14 @@ class HashBackend:
         """
         a, num_rows = self.assignment, sum(part.num_tokens for part in parts)
         inputs: list[tuple[Any, ...]]
-        if not a.rank0:
+        if self.intake is not None and (prefilled := self.intake.take(parts)) is not None:
+            layers, rows = len(prefilled.records), self._row_in.iter_unpack(prefilled.rows)
+            inputs = [
+                (own, hashed, passed - layers) for own, (_, hashed, passed) in zip(tokens or (), rows, strict=True)
+            ]
+            group = SimulatedGroup(self._worker, {self._worker: replace(a, start=layers)}, {})
+            self._worker.spend(layers * num_rows * self._position_bytes / HANDLED_BYTES_PER_S)
+        elif not a.rank0:
             inputs = [(0, None, a.start)] * num_rows
         elif states is None:
             inputs = [(token, None, 0) for token in tokens or ()]
@@ -208,6 +225,19 @@ class HashBackend:
         if move:
             del self._cache[source]
 
+    def export_cache(self, part: BatchSlice) -> list[bytes]:
+        """Return a record of a slice of a sequence for each layer.
+
+        It has the hash at the slice's end and its tokens, padded to the weight of a layer's keys and values.
+        """
+        text, hashes = self._cache[part.seq_id]
+        end, layers = part.position + part.num_tokens, self.assignment.end - self.assignment.start
+        self._require(end <= len(text), f"{end} positions of {len(text)} are to be saved")
+        if self.assignment.prefill_times:
+            self._worker.spend(layers * part.num_tokens * self._position_bytes / HANDLED_BYTES_PER_S)
+        record = struct.pack(f"<Q{part.num_tokens}H", hashes[end - 1], *text[part.position : end])
+        return [record.ljust(part.num_tokens * self._position_bytes // BYTE_WEIGHT, b"\0")] * layers
+
     def narrow(self, a: Assignment) -> HashBackend:
         """Close this backend, and return one for `a`, a subset of its layers, that takes over the KV cache.
 
@@ -269,6 +299,10 @@ class RecurrentHashBackend(HashBackend):
         self._snapshots[part.seq_id] = self._up_to(part.seq_id, part.position)
         return super()._append(part, inputs)
 
+    def export_state(self, seq_id: int, position: int) -> list[bytes]:
+        """Return an empty record for each layer, because the records of the KV cache have the hash already."""
+        return [b""] * (self.assignment.end - self.assignment.start)
+
     def _restorable(self, seq_id: int) -> set[int]:
         return {*self._snapshots[seq_id], len(self._cache[seq_id][0])} if seq_id in self._cache else set()
 
@@ -287,8 +321,7 @@ class RecurrentHashBackend(HashBackend):
 class StoringHashBackend(HashBackend):
     """The same, which keeps and loses prefixes as its assignment's real backend does.
 
-    Implements `mesh.worker.backends.contract.StoringBackend`. A record has the hash at a slice's end and its tokens,
-    padded so that it weighs as much as a layer's keys and values.
+    Implements `mesh.worker.backends.contract.StoringBackend`.
     """
 
     def __init__(self, worker: SimulatedWorker, assignment: Assignment) -> None:
@@ -303,21 +336,12 @@ class StoringHashBackend(HashBackend):
             self.numeric_class += f" on {kind} {assignment.cache.cache_format}"
             self.prefix_ttl_rows = GGML_WORTH_ROWS * model.hidden
             self.saves_when_idle = kind != "cpu" and not (model.attention and model.attention.window)
-        #: What one position takes in one layer.
-        self._position_bytes = kv_bytes(model, shard.kv_heads[1] - shard.kv_heads[0], 1)
-        if (form := model.format(shard.held)) is not None:
-            self._position_bytes = round(self._position_bytes * model.cached_bytes(form) / model.element_bytes)
 
     def export_cache(self, part: BatchSlice) -> list[bytes]:
-        """Return a record of a slice of a sequence for each layer."""
-        text, hashes = self._cache[part.seq_id]
-        end, layers = part.position + part.num_tokens, self.assignment.end - self.assignment.start
-        self._require(end <= len(text), f"{end} positions of {len(text)} are to be saved")
-        size_bytes = part.num_tokens * self._position_bytes
+        """See `HashBackend.export_cache`. A GPU takes time for the copy."""
         if self.saves_when_idle:
-            self._worker.copy(layers * size_bytes)
-        record = struct.pack(f"<Q{part.num_tokens}H", hashes[end - 1], *text[part.position : end])
-        return [record.ljust(size_bytes // BYTE_WEIGHT, b"\0")] * layers
+            self._worker.copy((self.assignment.end - self.assignment.start) * part.num_tokens * self._position_bytes)
+        return super().export_cache(part)
 
     def import_cache(self, part: BatchSlice, records: Sequence[bytes], states: Sequence[bytes] | None) -> None:
         """Fill a slice from records. Those of another text change the tokens, as a wrong cache in memory does."""

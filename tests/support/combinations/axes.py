@@ -163,6 +163,18 @@ AXES = {
         # The planner chooses the means: spare copies, or with `copies=none` standbys or a further ring.
         "goal": Value({"survive": "site"}, lambda trial: trial.has_met_goal),
     },
+    "prefiller": {
+        "off": Value({"prefiller": False}),
+        "auto": Value(
+            took_effect=lambda trial: trial.count("prefilled"),
+            noise=0.02,
+            applies=lambda case: (
+                _by_ggml(case)
+                and case.shards[0] == 1
+                and (case.min_latency, case.private, case.images) == ("low", "no", "none")
+            ),
+        ),
+    },
     # The sites' disks are apart, and only the owner has the file. What the others hold of it:
     "copies": {
         "cached": Value(weight=2),  # whatever earlier cases have left

@@ -28,6 +28,10 @@ class Refused(Exception):
     """The submission got no plan."""
 
 
+def _is_ready_prefiller(standby):
+    return standby["prefills"] and standby["state"] == "ready"
+
+
 class Trial:
     """One run of a case. `run` raises Refused, or whatever went wrong."""
 
@@ -127,6 +131,12 @@ class Trial:
             self.has_met_goal = True
         if self.plan.standbys:
             until(lambda: job.refresh().standing_by, "a standby", self._wait_s)
+        if self.plan.prefiller:  # the owner may find none, or another
+            until(
+                lambda: not job.refresh().plan.prefiller or any(map(_is_ready_prefiller, job.refresh().standbys)),
+                "a prefiller",
+                self._wait_s,
+            )
         if self.case.fault == "killed-owner" and not self._restarted:  # a tiny model loads sooner than they prepare
             until(lambda: job.refresh().successors, "a successor")
         # The same site for each job of the case, because the disk tier keeps the sites' prompts apart.
@@ -159,6 +169,7 @@ class Trial:
         for plan in self.plans if self.case.private == "yes" else ():
             ends = {shard.site for ring in (plan, *plan.replicas) for at in (0, -1) for shard in ring.stages[at].shards}
             ends |= {each.site for each in plan.standbys if each.stage in (0, len(plan.stages) - 1)}
+            ends |= {plan.prefiller.shard.site} if plan.prefiller else set()
             assert ends == {OWNER}, f"a private job's tokens are at {ends}"
 
     def _ask(self, prompt, tokens, *, adapted=True, **options):

@@ -53,7 +53,7 @@ export function Rings({ rings, layers, answered }) {
     ${named && html`<p class="ring"><b>Ring ${i + 1}</b>${!layers && ring.stages.length > 0 && ` at ${sitesOf(ring).join(", ")}`}${ring.follows_load && ", while the load lasts"}${" "}
       ${ring.state && html`<${State} of=${ring.state} />`}${ring === answered && " gave this answer"}${why(ring)}</p>`}
     ${layers && ring.stages.length > 0 && html`<${Layers} stages=${ring.stages} />`}
-    ${ring.standbys.map(({ worker, ...each }) => html`<p class="standby">${each.automatic ? "Mirror" : "Standby"}${worker && ` on ${worker.device} for layers ${worker.start}–${worker.end - 1}`} <${State} of=${each.state} />${why(each)}</p>`)}
+    ${ring.standbys.map(({ worker, ...each }) => html`<p class="standby">${each.prefills ? "Prefiller" : each.automatic ? "Mirror" : "Standby"}${worker && ` on ${worker.device} for layers ${worker.start}–${worker.end - 1}`} <${State} of=${each.state} />${why(each)}</p>`)}
   </li>`)}</ul>`;
 }
 

@@ -223,7 +223,8 @@ def _observed_metrics(jobs: Mapping[str, Observed], workers: Iterable[Worker]) -
         "isthmus_standbys", "Standbys and mirrors of this site's jobs, by state.", labels=["job", "state"]
     )
     for job, observed in sorted(jobs.items()):
-        for family, parts in ((rings, observed.rings), (standbys, observed.standbys)) if observed.rings else ():
+        standing_by = [each for each in observed.standbys if not each.prefills]
+        for family, parts in ((rings, observed.rings), (standbys, standing_by)) if observed.rings else ():
             by_state = Counter(each.state for each in parts)
             for state in dict.fromkeys((str(JobState.READY), MISSING, *sorted(by_state))):
                 family.add_metric([job, state], by_state[state])

@@ -30,7 +30,7 @@ Rules:
 9. A worker that its ring does not use becomes idle, and so do all workers of a ring that waits. They end instead if
    the ring sleeps, if they may have caused its failure, or if their site is excluded: their KV caches have the job's
    texts.
-10. The job has the rings, standbys and mirrors that `wanted` lists.
+10. The job has the rings, standbys, mirrors and prefillers that `wanted` lists.
 
 Example: a ring on the sites a and b loses b. It has no standby, so it searches, and takes a plan on a and c (rule 2).
 The weights need an hour to reach c. After a minute b is back, and the former plan is a candidate that answers in 40 s,

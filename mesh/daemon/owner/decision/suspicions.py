@@ -24,6 +24,8 @@ class Charge(Enum):
     LOST_NEW_WORKER = auto()
     #: A device has lost an automatic mirror, or had to give it up.
     LOST_MIRROR = auto()
+    #: The same for a prefiller.
+    LOST_PREFILLER = auto()
     #: The ring's changes of one kind have failed. The subject is the name of that `Kind`.
     FAILED_CHANGE = auto()
     #: The ring has failed, and pauses before its next attempt. The caller of `hold` says how long.
@@ -38,6 +40,7 @@ _DURATIONS_S: Final[Mapping[Charge, tuple[float, float]]] = {
     Charge.BROKEN: (OUTAGE_S, math.inf),
     Charge.LOST_NEW_WORKER: (OUTAGE_S, MEMORY_S),
     Charge.LOST_MIRROR: (OUTAGE_S, OUTAGE_S),
+    Charge.LOST_PREFILLER: (AGAIN_S, MEMORY_S),
     Charge.FAILED_CHANGE: (TICK_S, OUTAGE_S),
 }
 _MAX_DOUBLINGS: Final = 10

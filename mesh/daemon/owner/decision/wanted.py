@@ -1,4 +1,4 @@
-"""Which rings, standbys and mirrors a job should have now. Pure.
+"""Which rings, standbys, mirrors and prefillers a job should have now. Pure.
 
 `decide` calls `wanted` with the present facts, starts what is missing, and ends what is no longer wanted. The
 planner says where a new ring or mirror goes, and whether it pays (`topology.recovery.idle_mirrors`).
@@ -31,6 +31,8 @@ Rules:
    texts again. A job gets none if it has `standbys`, has `mirror=false`, or has no memory quota left.
 7. Nobody has asked for such a mirror, so it ends as soon as other work needs its device or its quota, or its site is
    drained. Otherwise it stays for ten minutes after the last long text, for the next turn of a chat.
+8. A ring that serves gets a prefiller on a vacant device, if the planner finds one (`topology.prefillers`). It ends as
+   a mirror does, or when its site may no longer see the job's texts. Otherwise it stays for as long as its ring.
 
 Example: a job with `max_replicas=3` has one ring, and requests queue. It gains the ring r1, and once that
 serves, r2. It gains no third (rule 3). Later the load falls while r2 still has a request, so r1 ends first (rule 4).
@@ -49,6 +51,7 @@ from mesh.daemon.owner.timing import AGAIN_S, OUTAGE_S, RETRY_S
 from topology import Constraints
 from topology.placement import placement
 from topology.plan import Redundancy
+from topology.recovery.prefiller_offer import wants_prefiller
 from topology.snapshot import Device, Snapshot
 from topology.survival.rules import rings_wanted
 
@@ -67,16 +70,18 @@ MAX_SLOWDOWN: Final = 1.5
 
 
 class Kind(Enum):
-    """What a job can gain or lose. The last three ask the planner for devices."""
+    """What a job can gain or lose. The last four ask the planner for devices."""
 
     LISTED = auto()
     PROMOTED = auto()
     SCALED = auto()
     STANDBY = auto()
     MIRROR = auto()
+    PREFILLER = auto()
     NEW_LISTED = auto()
     NEW_SCALED = auto()
     NEW_MIRRORS = auto()
+    NEW_PREFILLER = auto()
 
 
 class Part(NamedTuple):
@@ -116,6 +121,15 @@ class MirrorFacts(NamedTuple):
     is_claimed: bool = False
 
 
+class PrefillerFacts(NamedTuple):
+    """A ring's prefiller, with an empty `worker` if it has none. The planner is asked for one if that `is_due`."""
+
+    worker: str = ""
+    is_claimed: bool = False
+    may_see_text: bool = True
+    is_due: bool = False
+
+
 class SpareFacts(NamedTuple):
     """The spares of a ring that serves."""
 
@@ -131,6 +145,7 @@ class SpareFacts(NamedTuple):
     #: The time since the planner was asked for mirrors, and the `positions` then.
     asked_s: float = math.inf
     asked_positions: int = 0
+    prefiller: PrefillerFacts = PrefillerFacts()
 
 
 class JobFacts(NamedTuple):
@@ -245,7 +260,7 @@ def _surplus(job: JobFacts, rings: int) -> tuple[str, str]:
 
 
 def _spares(job: JobFacts, ring: SpareFacts) -> _Verdicts:
-    """The verdicts on one ring's standbys and mirrors (rules 5 to 7)."""
+    """The verdicts on one ring's standbys, mirrors and prefiller (rules 5 to 8)."""
     for worker, failed_s in ring.standbys.items():
         if failed_s >= RETRY_S:
             yield Part(Kind.STANDBY, ring.ring, worker), ""
@@ -254,16 +269,31 @@ def _spares(job: JobFacts, ring: SpareFacts) -> _Verdicts:
     is_due = ring.long_s >= LONG_TEXT_S and (ring.asked_s >= AGAIN_S or ring.positions >= GROWN * ring.asked_positions)
     if is_due and ring.bare_stages and allows_mirrors(job.asked) and job.quota_left_bytes > 0:
         yield Part(Kind.NEW_MIRRORS, ring.ring), ""
+    if ring.prefiller.worker:
+        yield Part(Kind.PREFILLER, ring.ring, ring.prefiller.worker), _objection_to_prefiller(job, ring.prefiller)
+    elif ring.prefiller.is_due and wants_prefiller(job.asked) and job.quota_left_bytes > 0:
+        yield Part(Kind.NEW_PREFILLER, ring.ring), ""
 
 
 def _objection(job: JobFacts, mirror: MirrorFacts) -> str:
     """Why a mirror has to end (rule 7); empty if it stays."""
-    if mirror.is_claimed:
-        return "another job or a task needs the device"
-    if job.drained.get(mirror.worker.partition("/")[0], True):
-        return "its site is drained or gone"
+    if why := _other_claim(job, mirror):
+        return why
     if not allows_mirrors(job.asked):
         return "a submission that shares the job has mirror=false"
-    if job.quota_left_bytes < 0:
-        return _NO_QUOTA
     return "the ring has no long texts" if mirror.unused_s >= KEEP_S else ""
+
+
+def _objection_to_prefiller(job: JobFacts, prefiller: PrefillerFacts) -> str:
+    """Why a prefiller has to end (rule 8); empty if it stays."""
+    is_allowed = wants_prefiller(job.asked) and prefiller.may_see_text
+    return _other_claim(job, prefiller) or ("" if is_allowed else "the job's constraints no longer allow it")
+
+
+def _other_claim(job: JobFacts, spare: MirrorFacts | PrefillerFacts) -> str:
+    """What else needs the device or the memory of a worker that nobody has asked for; empty if nothing does."""
+    if spare.is_claimed:
+        return "another job or a task needs the device"
+    if job.drained.get(spare.worker.partition("/")[0], True):
+        return "its site is drained or gone"
+    return _NO_QUOTA if job.quota_left_bytes < 0 else ""

@@ -43,11 +43,11 @@ class RingWorkers:
         self._recent: dict[Release, tuple[float, trio.Event]] = {}
 
     def of(self, plan: Plan | None) -> frozenset[str]:
-        """The workers (`site/device`) of a plan, of its standbys, and of the automatic mirrors of its stages."""
+        """The workers (`site/device`) of a plan, with its standbys, its automatic mirrors and its prefiller."""
         if plan is None:
             return frozenset()
-        standbys = self._ring.standbys.with_mirrors(plan).standbys
-        return frozenset([*(shard.key for shard in plan.workers), *(standby.key for standby in standbys)])
+        listed = (each.key for workers in (plan.workers, plan.standbys) for each in workers)
+        return frozenset(listed).union(self._ring.standbys.for_plan(plan).automatic_bytes)
 
     def start(self, step: Release) -> None:
         """Carry out a step in the background, unless the inventory may not show its last result yet."""
@@ -88,7 +88,7 @@ class RingWorkers:
         This waits for the sites of `plan`, which need the memory. The sites that it drops may be slow.
         """
         ring, before = self._ring, self.of(former)
-        ring.set_standbys(ring.standbys.mirrored(each for each in ring.standbys.mirrors if each.standby_in(plan)))
+        ring.set_standbys(ring.standbys.for_plan(plan))
         if spec.ends_workers:
             await self.keep_only(frozenset(), before, ends=True)
             return
@@ -115,8 +115,8 @@ class RingWorkers:
     def _release(self, step: Release, spec: EpochSpec = _PLAIN) -> trio.Event:
         """Call the sites of a step. Returns the event that is set once all have answered, or had `CALL_S` for that."""
         ring, is_done = self._ring, trio.Event()
-        if not (step.keep or ring.is_ready) and ring.standbys.mirrors:
-            ring.set_standbys(ring.standbys.mirrored(()))
+        if not (step.keep or ring.is_ready) and ring.standbys.automatic_bytes:
+            ring.set_standbys(ring.standbys.for_plan(None))
         if not step.sites:
             is_done.set()
             return is_done

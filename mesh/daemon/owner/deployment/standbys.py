@@ -5,14 +5,14 @@ keeps its weights. Nothing waits for a standby, and its failure is no loss to th
 
 With the constraint `mirror` a standby also follows its stage: it receives the same inputs and fills its own KV caches
 (`mesh.worker.ring.mirror`), which it keeps from one epoch to the next. So do the new stages of a ring that moves
-(`mesh.daemon.owner.deployment.migration`).
+(`mesh.daemon.owner.deployment.migration`), and so does a prefiller, which takes nothing over.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import astuple, replace
 from functools import partial
 
 import trio
@@ -27,11 +27,11 @@ from mesh.daemon.owner.ring_state import RingState, wire_epoch
 from mesh.daemon.owner.timing import CALL_S, STEADY_S
 from mesh.daemon.serving.resumption import followed
 from mesh.errors import MeshError, WorkerError
-from mesh.protocol.assignment import assignments
+from mesh.protocol.assignment import Assignment, assignments
 from mesh.weights.locate import shown
 from mesh.wire.v1 import peer_pb2
 from topology.placement import disk_sites
-from topology.plan import Plan, Standby
+from topology.plan import Plan, Prefiller, Shard, Stage, Standby
 from topology.weights.estimate import replay_s
 
 #: A mirror has caught up when it reports so, or when this many reports in a row, half a second apart, show no newly
@@ -110,6 +110,36 @@ class Standbys:
                         await trio.sleep(SOURCE_LOST_S)
                     self._on_event(event, standby)
 
+    async def prefill(self, prefiller: Prefiller, on_ready: Callable[[], None]) -> None:
+        """Load a prefiller, connect it to the first stage and keep it alive, until its site is lost. Raises MeshError.
+
+        `on_ready` is called for each of its reports once the first stage has checked it.
+        """
+        ring, shard, first = self.ring, prefiller.shard, self.plan.stages[0]
+        stages = Stage(0, prefiller.end, (shard,)), replace(first, start=prefiller.end)
+        then = replace(self.plan, stages=stages, standbys=())
+        part = assignments(then, job=ring.id, epoch=ring.epoch, model=shown(ring.model), content=ring.content)[
+            shard.key
+        ]
+        part = part.changed(images=False, prefill_rows=0, prefill_times=astuple(prefiller.times))
+        request = peer_pb2.EventsRequest(job=ring.id, epoch=wire_epoch(ring))
+        async with self.view.peer(shard.site).events(request) as events:
+            try:
+                loaded = await self._prepare(shard.site, part, then)
+            except MeshError as error:
+                ring.feedback.note_refusal(shard.key, error)
+                raise
+            kept = followed(loaded.held, self._resumed, ring.counter)
+            for each in kept:
+                each.starts[:] = each.starts[:1] * len(stages)
+            channel = ShardChannel(first.rank0, shard, "prefiller", "previous")
+            await self.open_channels([channel], {**self.addresses, shard.key: loaded.addresses}, shard.key, kept)
+            async for event in events:
+                if event.device == shard.device and event.failure.neighbour:
+                    await trio.sleep(SOURCE_LOST_S)
+                if self._on_event(event, shard) and event.alive.caught_up:
+                    on_ready()
+
     async def preload(self, standby: Standby, *, task_status: trio.TaskStatus[Mapping[str, bytes]]) -> None:
         """Load a worker for a move, and keep it alive even if its channels fail. Returns if its site is lost.
 
@@ -123,7 +153,7 @@ class Standbys:
                     with suppress(WorkerError):  # the inventory tells whether it has died
                         self._on_event(event, standby)
 
-    def _on_event(self, event: peer_pb2.WorkerEvent, standby: Standby) -> bool:
+    def _on_event(self, event: peer_pb2.WorkerEvent, standby: Standby | Shard) -> bool:
         """Handle a worker's event, and return whether the standby sent it. Raises WorkerError if the standby has
         failed.
         """
@@ -164,18 +194,23 @@ class Standbys:
         spare_bytes = max(part.spare_bytes, standby.spare_bytes)
         has_disk_tier = bool(disk_sites([standby.site], ring.wanted, ring.owner))
         part = part.changed(spare_bytes=spare_bytes, disk_tier=has_disk_tier)
-        request = peer_pb2.PrepareRequest(
-            job=ring.id, epoch=wire_epoch(ring), device=standby.device, assignment=pack(part)
-        )
         try:
-            with ring.in_background(then) as report:
-                return await load_shard(self.view, standby.site, request, part, partial(report, standby.key))
+            return await self._prepare(standby.site, part, then)
         except MeshError as error:
             if not part.members:
                 ring.feedback.note_refusal(standby.key, error)
             elif isinstance(error, WorkerError) and not (ring.plan and any(each.is_group for each in ring.plan.stages)):
                 ring.crashes.leave_groups(Crash.of_group(standby.key, str(error)))
             raise
+
+    async def _prepare(self, site: str, part: Assignment, plan: Plan) -> LoadedShard:
+        """Have a site load a shard of `plan`, for which the ring does not wait."""
+        ring = self.ring
+        request = peer_pb2.PrepareRequest(
+            job=ring.id, epoch=wire_epoch(ring), device=part.device, assignment=pack(part)
+        )
+        with ring.in_background(plan) as report:
+            return await load_shard(self.view, site, request, part, partial(report, f"{site}/{part.device}"))
 
     async def _probe_routes(self, standby: Standby, offered: Mapping[str, bytes]) -> None:
         if self._dials is None:

@@ -46,9 +46,16 @@ def with_near_links_at_best(snapshot: Snapshot) -> Snapshot:
 
 def deciding_links(plan: Plan, at_best: Plan, snapshot: Snapshot) -> set[Pair]:
     """The near links that decide whether a job gets its `plan`, or the plan that it has `at_best`."""
-    own, other = ({frozenset(shard.key for shard in stage.shards) for stage in each.stages} for each in (plan, at_best))
-    links = () if own == other else (snapshot.link(*pair) for pair in permutations(at_best.sites, 2))
+    own, other = map(_groups, (plan, at_best))
+    sites = {key.partition("/")[0] for group in other for key in group}
+    links = () if own == other else (snapshot.link(*pair) for pair in permutations(sorted(sites), 2))
     return {(link.source, link.target) for link in links if link and link.rtt_s < NEAR_S}
+
+
+def _groups(plan: Plan) -> set[frozenset[str]]:
+    """The devices of each stage, and that of the prefiller."""
+    groups = [*(stage.shards for stage in plan.stages), *([(plan.prefiller.shard,)] if plan.prefiller else [])]
+    return {frozenset(shard.key for shard in shards) for shards in groups}
 
 
 async def measure(pairs: Collection[Pair], view: ClusterView) -> bool:

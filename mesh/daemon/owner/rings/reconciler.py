@@ -38,7 +38,7 @@ from mesh.daemon.owner.rings.scaling import ReplicaPlacer
 from mesh.daemon.owner.rings.spares import Spares
 from mesh.daemon.owner.timing import CALL_S, GLANCE_S, TICK_S
 from topology.placement import is_confined, to_leave
-from topology.snapshot import Snapshot
+from topology.snapshot import Device, Snapshot
 from topology.survival.losses import site_of
 from topology.workers import Worker, WorkerState
 
@@ -116,6 +116,8 @@ class Reconciler:
                     self._ensure(part, spares)
                 case End(Part(Kind.MIRROR, ring, worker), why):
                     spares[ring].dismiss(worker, why)
+                case End(Part(Kind.PREFILLER, ring), why):
+                    spares[ring].prefiller.dismiss(why)
                 case End(part, why):
                     self._rings.end(part.ring, why)
                     self._demand.changed()
@@ -166,10 +168,17 @@ class Reconciler:
                 self._placer.add(self._demand, self._nursery)
             case Kind.STANDBY | Kind.MIRROR:
                 spares[part.ring].keep(part.worker)
+            case Kind.PREFILLER:
+                spares[part.ring].prefiller.keep()
             case Kind.NEW_MIRRORS:
-                job = self._job
-                taken = self._placer.taken().union(mirror.offer.standby.key for mirror in job.mirrors)
-                spares[part.ring].place_mirrors(idle_devices(self._context.view.recent(), job.wanted, job.owner, taken))
+                spares[part.ring].place_mirrors(self._idle_devices())
+            case Kind.NEW_PREFILLER:
+                spares[part.ring].place_prefiller(self._idle_devices())
+
+    def _idle_devices(self) -> dict[str, Device]:
+        job = self._job
+        taken = self._placer.taken().union(job.automatic_bytes)
+        return idle_devices(self._context.view.recent(), job.wanted, job.owner, taken)
 
     def _observe_load(self, spares: Collection[Spares]) -> JobFacts:
         """Take a sample of the job's load, and return all facts that `wanted` needs."""
@@ -192,8 +201,8 @@ class Reconciler:
         self._demand.sample(now, queued=queued, running=requests.running)
         if not job.is_ready or (queued and any(ring.is_placed and not ring.is_ready for ring in job.rings)):
             self._demand.changed()  # requests that wait for a ring to load are no reason to add another
-        # Only scaled rings and mirrors depend on the sites, so other jobs save the cost of a snapshot in every pass.
-        sites = self._context.view.recent().sites if scaled or job.mirrors else ()
+        # Only scaled rings and automatic spares depend on the sites, so other jobs save the cost of a snapshot.
+        sites = self._context.view.recent().sites if scaled or job.automatic_bytes else ()
         return JobFacts(
             asked=job.wanted,
             demand=self._demand,

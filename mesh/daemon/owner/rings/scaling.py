@@ -100,9 +100,9 @@ class ReplicaPlacer:
     def taken(self) -> frozenset[str]:
         """The devices (`site/device`) that are busy, have a ring of the job, or compute its model wrongly.
 
-        The job's mirrors keep no replica from a device.
+        The job's mirrors and prefillers keep no replica from a device.
         """
-        busy = self._view.busy_devices().difference(each.offer.standby.key for each in self._job.mirrors)
+        busy = self._view.busy_devices().difference(self._job.automatic_bytes)
         return busy | self._job.devices_beside(None, only_placed=True).union(self._job.faulty_devices)
 
     async def _place(self) -> RingState | None:

@@ -1,4 +1,4 @@
-"""Starts and ends the standbys and automatic mirrors of a ring that serves. `wanted` says which.
+"""Starts and ends the standbys, the automatic mirrors and the prefiller of a ring that serves. `wanted` says which.
 
 Automatic mirrors are in `RingState.standbys` and not in the ring's plan, so they count for no planning, and come and go
 within an epoch.
@@ -20,6 +20,7 @@ from mesh.daemon.owner.decision.wanted import KEEP_S, MirrorFacts, SpareFacts, a
 from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
 from mesh.daemon.owner.deployment.migration import displaced_standbys
 from mesh.daemon.owner.deployment.standbys import Standbys
+from mesh.daemon.owner.rings.prefillers import RingPrefiller
 from mesh.errors import MeshError
 from topology.cost.computing import PREFILL_TOKENS
 from topology.plan import Plan, Standby
@@ -58,6 +59,7 @@ class Spares:
         self._context, self._live, self._ring = context, live, live.ring
         self._standbys, self._history, self._nursery = standbys, history, nursery
         standbys.drop_prefixes = live.drop_prefixes
+        self.prefiller = RingPrefiller(context, live, standbys, nursery, self._is_claimed)
         #: By worker: its task, and when that began.
         self._running: dict[str, tuple[trio.CancelScope, float]] = {}
         #: When each standby has last failed. Empty until `allow_standbys`.
@@ -74,7 +76,7 @@ class Spares:
         self._context.control.reconcile()
 
     def allow_mirrors(self) -> None:
-        """Let automatic mirrors start, and those of the epoch before go on."""
+        """Let automatic mirrors and a prefiller start, and those of the epoch before go on."""
         self._are_mirrors_allowed = True
         self._context.control.reconcile()
 
@@ -85,11 +87,12 @@ class Spares:
     def yield_to(self, following: Plan) -> None:
         """Stop the spares that are in the way of a migration to `following`, until `take_back`.
 
-        Those are all automatic mirrors, and the standbys whose worker gets other layers: it holds one part at a time.
+        Those are all automatic ones, and the standbys whose worker gets other layers: it holds one part at a time.
         """
         self._following = following
         for mirror in self._ring.standbys.mirrors:
             self._drop(mirror.offer.standby.key)
+        self.prefiller.drop()
         for worker in self.displaced:
             self._cancel(worker)
 
@@ -126,6 +129,7 @@ class Spares:
             long_s=now - self._long_since,
             asked_s=now - self._asked_at,
             asked_positions=self._asked_positions,
+            prefiller=self.prefiller.observe(now),
         )
 
     def _observe_mirror(self, mirror: PlacedMirror, positions: int, now: float) -> MirrorFacts:
@@ -133,8 +137,11 @@ class Spares:
         if positions >= mirror.offer.positions:
             self._history.needed_at[worker] = now
         _, began = self._running.get(worker, (None, now))
-        is_claimed = worker in self._ring.feedback.spare_limits(since=began) or worker in self._held_devices()
-        return MirrorFacts(worker, now - self._history.needed_at[worker], is_claimed)
+        return MirrorFacts(worker, now - self._history.needed_at[worker], self._is_claimed(worker, began))
+
+    def _is_claimed(self, worker: str, since_s: float) -> bool:
+        """Whether other work wants the device of an automatic spare that has run since then."""
+        return worker in self._ring.feedback.spare_limits(since=since_s) or worker in self._held_devices()
 
     def _held_devices(self) -> set[str]:
         """The devices on which any job's plan needs memory."""
@@ -190,21 +197,29 @@ class Spares:
 
     def place_mirrors(self, idle: Mapping[str, Device]) -> None:
         """Ask the planner for mirrors on those of the `idle` devices that are vacant, at sites outside the ring."""
+        self._asked_at, self._asked_positions = trio.current_time(), self._live.serving.positions
+        if vacant := self._vacant(idle, Charge.LOST_MIRROR):
+            self._nursery.start_soon(self._place, vacant)
+
+    def place_prefiller(self, idle: Mapping[str, Device]) -> None:
+        """The same for a prefiller."""
+        self.prefiller.place({key: idle[key] for key in self._vacant(idle, Charge.LOST_PREFILLER)})
+
+    def _vacant(self, idle: Mapping[str, Device], charge: Charge) -> list[str]:
+        """The nearest of the `idle` devices that are vacant, outside the ring's sites and free of that charge."""
         view, plan, now = self._context.view, self._live.plan, trio.current_time()
-        self._asked_at, self._asked_positions = now, self._live.serving.positions
         rtts_s = {link.target: link.rtt_s for link in view.recent().links if link.source == plan.ring[0]}
-        held, avoided = self._held_devices(), self._ring.job.suspicions.of(self._ring.id, Charge.LOST_MIRROR, now)
+        held, avoided = self._held_devices(), self._ring.job.suspicions.of(self._ring.id, charge, now)
         vacant = {
             key: rtts_s.get(site, math.inf)
             for key, device in idle.items()
             if (site := key.partition("/")[0]) not in plan.sites and key not in avoided
             if is_vacant(device, is_held=key in held, lent_bytes=view.lent_bytes(site))
         }
-        if vacant:
-            self._nursery.start_soon(self._place, sorted(vacant, key=vacant.__getitem__)[:MAX_CANDIDATES])
+        return sorted(vacant, key=vacant.__getitem__)[:MAX_CANDIDATES]
 
     async def _place(self, vacant: list[str]) -> None:
-        context, ring, before = self._context, self._ring, self._context.job.mirrors
+        context, ring, before = self._context, self._ring, self._context.job.automatic_bytes
         plan = ring.standbys.with_mirrors(self._live.plan)
         try:
             offers = await context.helpers.mirrors(
@@ -218,7 +233,7 @@ class Spares:
         except MeshError as error:
             logger.warning("job %s gets no mirror for now: %s", ring.id, error)
             return
-        if context.job.mirrors != before or not (self._has_mirrors and allows_mirrors(context.job.wanted)):
+        if context.job.automatic_bytes != before or not (self._has_mirrors and allows_mirrors(context.job.wanted)):
             self._asked_at = -math.inf  # the offers are out of date: another ring may have taken their devices
             return
         for offer in offers:

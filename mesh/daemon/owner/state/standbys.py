@@ -1,12 +1,29 @@
-"""Which of a job's standbys are ready or have failed, and the automatic mirrors that its plan does not list."""
+"""Which of a ring's standbys are ready or have failed, and its automatic mirrors and prefiller, which come and go."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Set
 from dataclasses import dataclass, replace
 
-from topology.plan import Plan
+from topology.plan import Plan, Prefiller
 from topology.recovery.mirror_offer import PlacedMirror
+from topology.recovery.prefiller_offer import PrefillerOffer
+
+
+@dataclass(frozen=True)
+class PlacedPrefiller:
+    """The planner's answer for a ring's `plan`, which may be that it gets no prefiller."""
+
+    offer: PrefillerOffer
+    plan: Plan
+
+    def suits(self, plan: Plan) -> bool:
+        """Whether the answer holds for another plan too: the same stages on the same devices, with the same caches."""
+        same = (
+            (each.index, each.context, each.concurrency, each.model.head, each.model.kv_cache)
+            for each in (self.plan, plan)
+        )
+        return next(same) == next(same)
 
 
 @dataclass(frozen=True)
@@ -20,6 +37,33 @@ class StandbyState:
     mirrors: tuple[PlacedMirror, ...] = ()
     #: The standbys that have been ready, and so are missed if their workers are gone.
     has_stood: frozenset[str] = frozenset()
+    #: None until the planner has been asked for the present ring (`rings.prefillers`).
+    placed_prefiller: PlacedPrefiller | None = None
+    is_prefiller_ready: bool = False
+
+    @property
+    def prefiller(self) -> Prefiller | None:
+        """The ring's prefiller, which may still load."""
+        return self.placed_prefiller.offer.prefiller if self.placed_prefiller else None
+
+    @property
+    def automatic_bytes(self) -> dict[str, int]:
+        """The memory of the automatic mirrors and of the prefiller, by worker."""
+        held = {each.offer.standby.key: each.offer.standby.memory_bytes for each in self.mirrors}
+        return held | ({self.prefiller.shard.key: self.prefiller.shard.memory_bytes} if self.prefiller else {})
+
+    def for_plan(self, plan: Plan | None) -> StandbyState:
+        """The state without the automatic mirrors and the prefiller that are of no use to a next plan, or to none."""
+        mirrors = tuple(each for each in self.mirrors if plan and each.standby_in(plan))
+        placed = self.placed_prefiller
+        return replace(
+            self, mirrors=mirrors, placed_prefiller=placed if placed and plan and placed.suits(plan) else None
+        )
+
+    def with_prefiller(self, plan: Plan) -> Plan:
+        """The plan with the prefiller that its ring has, in place of the one that was planned with it."""
+        placed = self.placed_prefiller
+        return plan if placed is None else plan.with_prefiller(placed.offer.prefiller, placed.offer.why)
 
     def loaded(self, worker: str) -> StandbyState:
         """The state after a standby has become ready."""

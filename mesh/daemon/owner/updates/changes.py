@@ -29,7 +29,7 @@ REDUCED: Final = (*COPIES, "min_tokens_per_s")
 TEXT: Final = ("private", "trusted_sites", "trusted_layers", "disk_cache")
 PRIVACY: Final = ("sites", "regions", "exclude_sites", "exclude_regions", "trusted_only", *TEXT)
 #: Those that a job follows on the plan that it has.
-_KEEPING_PLAN: Final = ("priority", "rebalance", "spare_weights", "recovery_timeout")
+_KEEPING_PLAN: Final = ("priority", "rebalance", "spare_weights", "recovery_timeout", "prefiller")
 _FOLLOWED: Final = (*COPIES, *PRIVACY, *_KEEPING_PLAN)
 
 
