@@ -83,16 +83,20 @@ class Conversation:
     def sit(self, server: ChatServer, after: str, restoring_s: float = 0.0) -> None:
         """Take the turns that follow one of `EVENTS`. The first has waited `restoring_s` already."""
         end = self._count * (EVENTS.index(after) + 1) // len(EVENTS)
-        for number in range(len(self.turns), end):
-            answer = chats.stream(server, self._messages, self._tokens, tools=self._tools)
-            times_s = (round(at - answer.sent_at + restoring_s, 2) for at in (answer.first_at, answer.last_at))
-            self.turns.append(Turn(after, answer.prompt_tokens, answer.cached_tokens, *times_s))
-            print(server.name, self.turns[-1], file=sys.stderr)
-            function = {"name": "tool_0", "arguments": json.dumps({"query": self._text(1)})}
-            call = {"id": f"call_{number}", "type": "function", "function": function}
-            self._messages.append({"role": "assistant", "content": answer.text, "tool_calls": [call]})
-            self._messages.append({"role": "tool", "tool_call_id": call["id"], "content": self._text(4)})
+        for _ in range(len(self.turns), end):
+            self.take_turn(server, after, restoring_s)
             after, restoring_s = "", 0.0
+
+    def take_turn(self, server: ChatServer, after: str = "", restoring_s: float = 0.0, *, sentences: int = 4) -> None:
+        """Ask for the next answer, and add it with a call of a tool whose result has so many `sentences`."""
+        answer, name = chats.stream(server, self._messages, self._tokens, tools=self._tools), f"call_{len(self.turns)}"
+        times_s = (round(at - answer.sent_at + restoring_s, 2) for at in (answer.first_at, answer.last_at))
+        self.turns.append(Turn(after, answer.prompt_tokens, answer.cached_tokens, *times_s))
+        print(server.name, self.turns[-1], file=sys.stderr)
+        function = {"name": "tool_0", "arguments": json.dumps({"query": self._text(1)})}
+        call = {"id": name, "type": "function", "function": function}
+        self._messages.append({"role": "assistant", "content": answer.text, "tool_calls": [call]})
+        self._messages.append({"role": "tool", "tool_call_id": name, "content": self._text(sentences)})
 
     def _tool(self, number: int) -> dict[str, Any]:
         parameters = {"type": "object", "properties": {"query": {"type": "string", "description": self._text(1)}}}

@@ -60,11 +60,13 @@ def serving(
     *,
     options: Sequence[str] = (),
     all_rpc: bool = False,
+    remote_share: float | None = None,
 ) -> Iterator[ChatServer]:
     """Serve `model` over `places` for `streams` requests at once. The caller is in the first place's namespace.
 
     With `all_rpc` the first place's layers are in an RPC server too. Unless all layers are offloaded, llama.cpp sends a
     prompt's rows twice: before and after a layer's norm. But an RPC server lacks the kernels for repacked weights.
+    `remote_share` is the share of the layers that all RPC servers get, in place of an equal one for each.
     """
     port, *ports = free_ports(len(places) + all_rpc)
     line = [str(programs / "llama-server"), "--model", str(model), "--port", str(port), "--fit", "off"]
@@ -75,7 +77,7 @@ def serving(
             listening = [str(rpc_server(programs)), "-H", place.host, "-p", str(number), "-t", "1"]
             stack.enter_context(_running([*_IN_SPACE, place.space, *listening], partial(_accepts, place.host, number)))
         if remote:
-            layers = _layers(model) * len(remote) // len(places)
+            layers = int(_layers(model) * (len(remote) / len(places) if remote_share is None else remote_share))
             line += ["--rpc", ",".join(f"{place.host}:{number}" for place, number in remote)]
             # The output layer counts as one of the offloaded ones, wherever its tensors are.
             line += ["--gpu-layers", str(layers + 1), "--override-tensor", r"^(output|token_embd)=CPU"]
