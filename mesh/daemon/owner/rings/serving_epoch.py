@@ -45,7 +45,7 @@ class ServingEpoch:
             resumed=deployment.resumed,
             holdings=live.holdings,
         )
-        self.spares = Spares(context.shared, live, standbys, mirrors, nursery)
+        self.spares = Spares(context.shared, live, standbys, mirrors, nursery, is_withheld=context.model().is_withheld)
         self.preparation = Preparation(
             context, live, standbys, spares=self.spares, moves=moves, workers=workers, nursery=nursery
         )

@@ -23,6 +23,7 @@ from mesh.daemon.owner.deployment.standbys import Standbys
 from mesh.daemon.owner.rings.prefillers import RingPrefiller
 from mesh.errors import MeshError
 from topology.cost.computing import PREFILL_TOKENS
+from topology.placement import withheld_sites
 from topology.plan import Plan, Standby
 from topology.recovery.mirror_offer import PlacedMirror
 from topology.snapshot import Device
@@ -51,13 +52,24 @@ class _Listener:
 
 
 class Spares:
-    """The spare workers of the epoch `live`. Their tasks run in `nursery`, whose end leaves them to the next epoch."""
+    """The spare workers of the epoch `live`. Their tasks run in `nursery`, whose end leaves them to the next epoch.
+
+    If the model `is_withheld`, its weights travel nowhere.
+    """
 
     def __init__(
-        self, context: JobContext, live: LiveEpoch, standbys: Standbys, history: MirrorHistory, nursery: trio.Nursery
+        self,
+        context: JobContext,
+        live: LiveEpoch,
+        standbys: Standbys,
+        history: MirrorHistory,
+        nursery: trio.Nursery,
+        *,
+        is_withheld: bool,
     ) -> None:
         self._context, self._live, self._ring = context, live, live.ring
         self._standbys, self._history, self._nursery = standbys, history, nursery
+        self._is_withheld = is_withheld
         standbys.drop_prefixes = live.drop_prefixes
         self.prefiller = RingPrefiller(context, live, standbys, nursery, self._is_claimed)
         #: By worker: its task, and when that began.
@@ -203,6 +215,9 @@ class Spares:
 
     def place_prefiller(self, idle: Mapping[str, Device]) -> None:
         """The same for a prefiller."""
+        if self._is_withheld:
+            holders = withheld_sites(self._context.view.recent(), self._live.plan.model.name, [self._ring.owner])
+            idle = {key: device for key, device in idle.items() if key.partition("/")[0] in holders}
         self.prefiller.place({key: idle[key] for key in self._vacant(idle, Charge.LOST_PREFILLER)})
 
     def _vacant(self, idle: Mapping[str, Device], charge: Charge) -> list[str]:
