@@ -47,6 +47,8 @@ from topology.workers import WorkerState
 
 #: Only the nearest so many devices are tried, and only for so many other rings.
 _MAX_DEVICES, _MAX_RINGS = 16, 3
+#: Rows never cost nothing, however long their weights take to read.
+_MAX_CHUNK_SHARE = 0.9
 
 
 def find_prefiller(
@@ -70,12 +72,9 @@ def find_prefiller(
     sites = {*plan.sites, *(key.partition("/")[0] for key in keys)}
     sized = replace(asked, concurrency=plan.concurrency, stages=None, shards=None, replicas=1)
     request = PlanRequest(snapshot, plan.model, plan.context, sized, origin=origin, typical=typical)
-    request = replace(
-        request.among(snapshot.computing_at(sites)), host_experts=any(s.host_experts for s in plan.shards)
-    )
-    formats = held_by(plan) | {f"{each.site}/{each.host}": each.held for each in plan.shards if each.host}
+    request, formats = request.among(snapshot.computing_at(sites)), held_by(plan)
     formats |= dict.fromkeys(keys, plan.stages[0].rank0.held)
-    search = request.search(request.network(sized, reserve=False, dtypes=formats), sized)
+    search = request.search(request.look(sized, reserve=False, dtypes=formats), sized)
     if (ring := min(unchanged(search, plan), key=lambda each: each.prompt_s, default=None)) is None:
         return PrefillerOffer()
     splits = _Splits(request, formats, ring, search.assembler)
@@ -229,7 +228,7 @@ class _Splits:
         row_bytes = end * position_bytes(model, node.format) + coded_bytes(model, "")
         states_bytes = sum(states_by_layer(model, 1)[:end]) / model.state_slots(1)
         # A fit's time is that of a chunk of `PREFILL_TOKENS` rows, with its share for reading the weights.
-        share = min(stage.chunk_share, first.chunk_share, 0.9)
+        share = min(max(stage.chunk_share, first.chunk_share), _MAX_CHUNK_SHARE)
         handling_s, layers = row_bytes / HANDLED_BYTES_PER_S, self._ring.counts[0]
         return PrefillTimes(
             prefiller_s=(1 - share) * end * self._row_s(stage) + handling_s,

@@ -96,6 +96,12 @@ def test_a_plan_says_why_its_ring_can_have_no_prefiller():
     assert plan.prefiller is None and "no prefiller: only llama.cpp" in str(plan.why)
 
 
+def test_a_ring_with_experts_in_host_memory_keeps_its_large_chunks():
+    snapshot = room("0.1 ms", "10 Gbit/s", mac=["RTX 5090", "Ryzen 9 7950X 128 GB"], spark=["RTX 4090"])
+    plan = planned(snapshot, find_model("gpt-oss:120b"), stages=1, min_latency="low")
+    assert plan.shards[0].prefill_rows and "no prefiller: experts in host memory" in str(plan.why)
+
+
 def test_the_objective_first_token_counts_the_typical_prompt():
     far = mesh("150 ms", "1 Gbit/s")
     model, asked = find_model("llama3.1:8b:Q4_K_M"), {"objective": "first_token", "prefiller": False}

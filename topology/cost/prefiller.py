@@ -13,7 +13,8 @@ from topology.model import PIPELINED_CHUNK_S, PREFILL_CHUNK
 
 #: A shorter prompt stays on the ring: its time is mostly that of reading the weights, which would then happen twice.
 MIN_PROMPT: Final = 128
-#: How fast each end handles KV entries beside its device: it copies, packs and encrypts them. Measured on an EPYC.
+#: How fast each end handles KV entries beside its device: it copies, packs and encrypts them. An estimate for
+#: a desktop's core: a first-generation EPYC at 2 GHz was measured at 3.5e8.
 HANDLED_BYTES_PER_S: Final = 8e8
 #: llama.cpp's attention on a CPU takes rows in tiles of this many.
 _TILE: Final = 64

@@ -30,6 +30,8 @@ def obstacle(plan: Plan) -> str:
         return "only llama.cpp takes another device's KV entries; serve a GGUF file"
     if len(first.shards) > 1:
         return "the first stage has several devices"
+    if any(shard.host_experts for shard in plan.shards):
+        return "experts in host memory cross the bus for each chunk, and a prefiller's chunks are short"
     if caches is not None and caches.is_per_slot:
         return "llama.cpp copies this model's KV cache only whole"
     return "the first stage has only one layer" if first.end < 2 else ""
