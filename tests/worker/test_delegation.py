@@ -97,3 +97,10 @@ def test_a_prefiller_that_has_caught_up_gets_more_while_the_ring_uses_what_has_a
     for _ in range(2):
         ends.answer(0.0, 1.28)
     assert not ends.waits(seq) and ends.sent[1] > 1 + 4 * 128
+
+
+def test_the_ring_does_not_wait_for_a_prompt_of_which_the_prefiller_could_be_sent_nothing():
+    ends = Ends()
+    seq = ends.enter(4000, reach=0)
+    assert ends.waits(seq) and ends.delegation.check_fed()
+    assert not ends.waits(seq)

@@ -22,6 +22,8 @@ from mesh.worker.backends.ggml.model_spec import spec_of
 from mesh.worker.backends.ggml.sizes import layers_of
 from mesh.worker.loading import load_stage
 from mesh.worker.ring.cache.outputs import ActivationStore
+from mesh.worker.ring.cache.rewinding import with_rewinding
+from mesh.worker.ring.prefiller_check import exported
 from tests.support.worker.head_rings import COUNT, MESH, answer, ring_of, with_trees
 from tests.support.worker.recurrent_fakes import total
 from topology import ModelSpec, Plan, partition
@@ -250,3 +252,22 @@ def test_a_ring_that_cannot_carry_taps_says_why_and_carries_none(spec):
     assert "it needs llama.cpp at every stage" in plan.why[-1]
     documents = [each.to_dict() for each in assignments(plan, job="", epoch=(0, ""), model="").values()]
     assert not any(each[key] for each in documents for key in ("head", "head_model", "head_content", "taps"))
+
+
+@pytest.mark.parametrize("kind", ["eagle3", "mtp"])
+def test_a_head_reads_the_same_states_behind_a_prefiller(model, heads, tmp_path, kind):
+    path, more = (model[0], assigned(heads[kind])) if kind != "mtp" else (tmp_path / "mtp.gguf", {"head": True})
+    if kind == "mtp":
+        write_with_head("qwen35", path)
+    whole = layers_of(str(path), 0, 5, stage=0, stages=1).changed(backend="ggml", context=128, **more)
+    first = whole.changed(end=3, stages=2, vocabulary=(0, 0), head_model="")
+    plain, helped, prefiller = (
+        with_rewinding(load_stage)(each, None, lambda *_: None) for each in (whole, whole, first)
+    )
+    part, tokens = BatchSlice(1, 0, 20, 1), list(range(3, 23))
+    helped.intake.offer(part, exported(prefiller, part, prefiller.forward([part], tokens=tokens)))
+    found, expected = (each.forward([part], tokens=tokens) for each in (helped, plain))
+    assert helped.intake.taken_rows == 20
+    assert (found.head_states[1] == expected.head_states[1]).all() and (found.logits == expected.logits).all()
+    for each in (plain, helped, prefiller):
+        each.close()

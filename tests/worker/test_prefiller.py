@@ -161,6 +161,27 @@ def test_a_cancelled_prompt_leaves_nothing_waiting(tmp_path):
         assert not (delegation.prompts or delegation._chunks or delegation._in_flight)
 
 
+@pytest.mark.parametrize("architecture", ["qwen3moe", "gemma3", "qwen35"])
+def test_prompts_beside_a_stream_get_their_own_logits(tmp_path, architecture):
+    whole, cuts = model(tmp_path, architecture)
+    prompts = {"a": PROMPT, "b": [*PROMPT[:150], *text(200, seed=2)], "c": text(200, seed=3)}
+    found = []
+    for has_prefiller in (False, True):
+        with closing(HelpedRing(replace(whole, requests=4), (0, LAYERS))) as ring:
+            cast = ring.cast
+            if has_prefiller:
+                ring.add_prefiller(cuts[-2])
+            cast.start(text(20, seed=4), 60, request="stream").check()
+            cast.until(lambda cast=cast: cast.last.tokens("stream"))
+            for name, prompt in prompts.items():
+                cast.start(prompt, 1, request=name, logprobs=0).check()
+            for name in (*prompts, "stream"):
+                cast.finish(name)
+            found.append([cast.last.tokens(name)[0].logprobs[0][1] for name in prompts])
+            assert (sum(total(cast, "prefilled", name) for name in prompts) > 0) == has_prefiller
+    assert found[1] == pytest.approx(found[0], abs=0.03)
+
+
 def refusal(ring, prefiller):
     assert not prefiller.loop.caught_up
     assert ring.ask(PROMPT)[2] == 0

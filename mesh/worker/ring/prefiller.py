@@ -151,7 +151,7 @@ class PrefillerFeed(Mirror):
             and (self._fork() or self._step(self._max_rows if self._in_flight and not is_needed else min_rows))
         ):
             self._in_flight += 1
-        return self._in_flight > before
+        return self.delegation.check_fed() or self._in_flight > before
 
     def _ask(self) -> bool:
         """Send the next chunk of a prompt, ahead of the ring."""

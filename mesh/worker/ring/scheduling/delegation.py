@@ -143,6 +143,15 @@ class Delegation:
             piece.seq_id, piece.position = parts[0].seq_id, parts[0].position
             self._chunks.setdefault(piece.seq_id, {})[piece.position] = piece
 
+    def check_fed(self) -> bool:
+        """Give up the prompts if the prefiller could be sent nothing for them. Returns whether any were waiting so."""
+        if not self.prompts or self._in_flight or any(self._chunks.values()):
+            return False
+        for seq in self.prompts.values():
+            seq.may_delegate = False
+        self.prompts.clear()
+        return True
+
     def answered(self, seconds: float, prefilled: Prefilled | None) -> None:
         """Record the answer to the oldest piece in flight, which has taken the prefiller so many `seconds`."""
         if not self._in_flight:
