@@ -152,7 +152,8 @@ def _load(shard):
     from mesh.worker.backends.ggml.stage import GgmlStage
 
     _stages.append(stage := GgmlStage.load(shard))
-    return len(_stages) - 1, {name: value for name, value in vars(stage).items() if not name.startswith("_")}
+    public = {name: value for name, value in vars(stage).items() if not name.startswith("_")}
+    return len(_stages) - 1, public | {"intake": None}  # which holds the context, so it cannot leave this process
 
 
 def _call(index, method, arguments, options):

@@ -34,11 +34,11 @@ class GgmlIntake:
         self.taken_rows = 0
         self._a, self._context, self._cache = a, context, cache
         self._hidden, self._outline = held.hidden, held.outline
-        self._offered: tuple[BatchSlice, Prefilled] | None = None
+        self.offered: tuple[BatchSlice, Prefilled] | None = None
 
     def offer(self, part: BatchSlice, prefilled: Prefilled) -> None:
         """See `Intake.offer`."""
-        self._offered = part, prefilled
+        self.offered = part, prefilled
 
     def values(self, output: BatchOutput, rows: int) -> np.ndarray:
         """See `Intake.values`."""
@@ -48,7 +48,7 @@ class GgmlIntake:
 
     def forward(self, parts: Sequence[BatchSlice], run: Callable[[], BatchOutput]) -> BatchOutput:
         """Have `run` compute a batch, behind the prefilled layers if the batch is the slice on offer."""
-        offered, self._offered = self._offered, None
+        offered, self.offered = self.offered, None
         if offered is None or [part[:3] for part in parts] != [offered[0][:3]]:
             return run()
         part, prefilled = offered

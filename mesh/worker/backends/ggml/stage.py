@@ -156,7 +156,7 @@ class GgmlStage(WholeStage):
 
     def _run(self, parts: Sequence[BatchSlice], rows: BatchRows, given: np.ndarray) -> BatchOutput:
         run = partial(self._forward_checked if self._checks_rows else self._forward_plain, parts, rows, given)
-        output = run() if self.intake is None else self.intake.forward(parts, run)
+        output = self.intake.forward(parts, run) if self.intake and self.intake.offered else run()
         self.layers_computed += self._a.end - self._a.start
         if self._swapping is not None:
             self._swapping.tidy(parts)
