@@ -90,8 +90,9 @@ def test_a_far_slower_ring_answers_while_a_faster_one_lacks_its_weights(rebalanc
 def test_a_ready_mirror_takes_over_from_a_site_that_stops_although_a_group_would_be_faster():
     devices = {"a": ["4 x H100"], "b": ["4 x H100"]}
     wanted = {"standbys": 1, "mirror": True}
-    seen = played(devices, {"stop": "b"}, duration="10 s", model=LARGE, **wanted)
-    assert served_on(seen) == [("b",), ("a",)] and longest_pause_s(seen) < 1
+    seen = played(devices, {"stop": "a"}, duration="10 s", model=LARGE, **wanted)
+    assert seen.jobs[0].plan.stages[0].is_group
+    assert served_on(seen) == [("a",), ("b",)] and longest_pause_s(seen) < 1
 
 
 def test_a_move_keeps_what_it_has_loaded_when_the_site_leaves_before_its_end():

@@ -119,8 +119,10 @@ def test_per_layer_embeddings_count_against_main_memory_but_not_against_a_gpus_o
         return partition(alone, model, {"context": 64}).shards[0].memory_bytes
 
     table_bytes = 4 * math.prod(parts(path)[0].tensors["per_layer_token_embd.weight"].shape)
-    assert planned_bytes(kind="cpu") - planned_bytes(kind="cuda") == pytest.approx(table_bytes, abs=8)
-    assert planned_bytes(kind="cuda", shared_memory=True) == planned_bytes(kind="cpu")
+    mask_bytes = 2 * 64 * 512 * 2  # on a GPU: for full and sliding layers, each cell, each row of a chunk, in float16
+    on_cpu = planned_bytes(kind="cpu")
+    assert planned_bytes(kind="cuda") == pytest.approx(on_cpu + mask_bytes - table_bytes, abs=8)
+    assert planned_bytes(kind="cuda", shared_memory=True) == pytest.approx(on_cpu + mask_bytes, abs=8)
 
 
 def test_a_stage_has_the_caches_of_its_own_layers_only(model_of):

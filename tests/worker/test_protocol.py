@@ -35,7 +35,7 @@ from tests.support.fuzzing import nearly
 from transport.place import BindAddress
 
 ids = st.integers(0, 2**32)
-timed_steps = st.builds(TimedSteps, st.builds(StepShape, ids, ids, ids, ids), ids, st.floats(0, 9))
+timed_steps = st.builds(TimedSteps, st.builds(StepShape, ids, ids, ids, ids, ids), ids, st.floats(0, 9))
 epochs = st.tuples(st.integers(0, 2**63), st.text(max_size=8))
 tokens = st.lists(st.integers(0, 2**31), max_size=20).map(tuple)
 requests = st.builds(
