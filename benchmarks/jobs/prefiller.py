@@ -22,10 +22,13 @@ import sys
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any, Final
+
+import psutil
 
 import mesh
 from benchmarks.command import command
@@ -144,13 +147,13 @@ class _Jobs:
         snapshot = replace(snapshot, sites=tuple(replace(site, workers=()) for site in snapshot.sites))
         return partition(snapshot, plan.model, asked, previous=plan, typical=typical).predicted.prefill_ms / 1e3
 
-    def _logprobs(self, name: str) -> list[dict[int, float]]:
+    def _logprobs(self, name: str) -> list[dict[str, float]]:
         """The likeliest tokens after eight beginnings of one text, of which only the first is computed cold."""
         tokens = self._jobs[name].tokenize(_prompt(-1, self._options.prompt // 4))
         answers = (self._jobs[name].generate(tokens[: len(tokens) - cut], max_tokens=1, logprobs=5) for cut in range(8))
-        return [{int(token): value for token, value in each.logprobs[0]} for each in answers]
+        return [dict(each.logprobs[0][1:]) for each in answers]  # the first entry is the sampled token
 
-    def _distance(self, name: str, expected: Sequence[Mapping[int, float]]) -> Iterator[Row]:
+    def _distance(self, name: str, expected: Sequence[Mapping[str, float]]) -> Iterator[Row]:
         if expected:
             pairs = zip(self._logprobs(name), expected, strict=True)
             nats = fmean(abs(found[token] - own[token]) for found, own in pairs for token in found.keys() & own.keys())
@@ -174,8 +177,9 @@ class _Jobs:
 
         threading.Timer(self._predicted_s(HELPED, options.prompt) / 3, strike).start()
         row = _request(fault, self._server(HELPED), _prompt(-2 - PARTS.index(fault), options.prompt), options.tokens)
-        for worker in workers if fault == "frozen" else ():
-            worker.kill()
+        for worker in workers:
+            with suppress(psutil.NoSuchProcess):  # its peer may have ended the frozen worker by now
+                worker.kill()
         return row
 
 
