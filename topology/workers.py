@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum, auto
 
@@ -42,3 +42,13 @@ class Worker:
     def taken_bytes(self) -> dict[str, int]:
         """The bytes by which its site's devices have less free memory, by device."""
         return {device: size - self.spare_bytes.get(device, 0) for device, size in self.memory_bytes.items()}
+
+
+def slots_of(ring: str, workers: Iterable[Worker]) -> dict[str, Worker]:
+    """A ring's worker for each `device`, among those of one site.
+
+    Workers that have left a slot keep its name. So the worker in use counts first, and then an idle one.
+    """
+    ranks = {WorkerState.ENDING: 0, WorkerState.IDLE: 1}
+    own = sorted((each for each in workers if each.ring == ring), key=lambda each: ranks.get(each.state, 2))
+    return {each.device: each for each in own}

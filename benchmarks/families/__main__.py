@@ -59,7 +59,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("types", nargs="*", metavar="TYPE", help="all where none is named")
     parser.add_argument("--json", action="store_true", help="rows as JSON, one a line")
-    parser.add_argument("--markdown", action="store_true", help="the table of docs/reference/models.md")
+    parser.add_argument("--markdown", action="store_true", help="a table of how each type runs, and why")
     parser.add_argument("--gguf", action="store_true", help="llama.cpp's architectures, whole, in stages and in shards")
     parser.add_argument("--device", metavar="NAME", help="with --gguf: check a device of llama.cpp, such as Vulkan0")
     options = parser.parse_args(arguments)

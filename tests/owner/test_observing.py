@@ -12,6 +12,7 @@ from mesh.daemon.dashboard.journal import Journal, Seen
 from mesh.daemon.jobs.memory import Purpose
 from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.network.presence import idle_workers
+from mesh.daemon.owner.deployment.readiness import with_reported_standbys
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.ring_state import RingState
 from mesh.daemon.services.any_job import status_from_gossip
@@ -72,6 +73,17 @@ def test_a_job_lacks_only_a_ring_that_was_asked_for_and_is_not_on_its_way(ring, 
     job = serving({"a": "ready", "b": "ready"})
     job.rings += (RingState("j-r1", job, **ring),)
     assert found(job) == lacks
+
+
+@pytest.mark.parametrize("left", [WorkerState.IDLE, WorkerState.ENDING])
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_worker_that_has_left_a_slot_does_not_hide_the_one_that_has_it_now(left, order):
+    stage, standby = PLAN.stages[1], Standby("c", "cpu0", 1, 0, 1)
+    job = serving(dict.fromkeys("abc", "ready"), {"standbys": 1}, (standby,))
+    present = Worker("j", "cpu0", WorkerState.READY, start=stage.start, end=stage.end)
+    job.hosts.workers = lambda site: (present, Worker("j", "cpu0", left, start=0, end=1))[::order]
+    assert JobStatus.from_wire(job.status()).condition == "ready"
+    assert with_reported_standbys(job.hosts, "j", job.plan).standbys == (standby,)
 
 
 def test_a_standby_is_missed_once_it_has_been_ready():

@@ -32,7 +32,7 @@ from mesh.protocol.observed import (
 )
 from mesh.protocol.survival import Survival
 from topology.plan import Stage
-from topology.workers import Worker, WorkerState
+from topology.workers import Worker, WorkerState, slots_of
 
 #: A reason is cut to this length, because gossip carries it.
 WHY_CHARACTERS: Final = 200
@@ -56,12 +56,15 @@ def observe(job: RingSet, survival: Survival | None, hosts: Hosts) -> Observed:
     """The rings and standbys of a job that has a plan and has not ended, and what it lacks."""
 
     @cache
-    def states_at(site: str) -> dict[tuple[str, str], str]:
-        return {(each.ring, each.device): str(each.state) for each in hosts.workers(site)}
+    def slots_at(site: str, ring: str) -> dict[str, Worker]:
+        return slots_of(ring, hosts.workers(site))
 
     def look(ring: str, key: str, stage: Stage) -> SeenWorker:
         site, _, device = key.partition("/")
-        state = states_at(site).get((ring, device), ABSENT) if hosts.alive(site) else OFFLINE
+        if not hosts.alive(site):
+            return SeenWorker(key, stage.start, stage.end, OFFLINE)
+        worker = slots_at(site, ring).get(device)
+        state = ABSENT if worker is None else str(worker.state)
         return SeenWorker(key, stage.start, stage.end, state)
 
     rings = tuple(_ring(ring, look) for ring in job.rings)

@@ -8,7 +8,7 @@ from mesh.daemon.jobs.peers import ClusterView
 from mesh.errors import MeshError, PlanError
 from topology.plan import Plan, Standby
 from topology.slots import device_of
-from topology.workers import Worker, WorkerState
+from topology.workers import Worker, WorkerState, slots_of
 
 
 @dataclass
@@ -37,10 +37,10 @@ def is_urgent(view: ClusterView, plan: Plan) -> bool:
 def reported(view: ClusterView, ring: str, sites: set[str]) -> dict[str, Worker]:
     """The workers of a ring that these sites report, by `site/device`, without those that are ending."""
     return {
-        f"{site}/{worker.device}": worker
+        f"{site}/{device}": worker
         for site in sorted(sites)
-        for worker in view.workers(site)
-        if worker.ring == ring and worker.state is not WorkerState.ENDING
+        for device, worker in slots_of(ring, view.workers(site)).items()
+        if worker.state is not WorkerState.ENDING
     }
 
 
