@@ -33,6 +33,8 @@ Rules:
     other candidate is first asked, without the prompt, which peers those are now, and the attempt goes to one of them.
     If a job's constraints leave only its owner, there is no other candidate.
 11. Outside a failover, a call waits for room at a busy peer (`mesh.client.backoff`), until its own deadline.
+12. After a failover, a submission or a plan goes to the peer that the user named if that peer answers again, because
+    the model's path and the job's constraints may suit no other.
 
 Example: a stream's candidates are a, b and c, and a, which owns the job, loses its power. The client tries b at once
 (rule 1), which does not know the job yet, and then c, which is busy (rule 3). It pauses for 0.1 s, and tries a, b and

@@ -69,6 +69,7 @@ def test_a_refusal_by_a_second_peer_does_not_hide_the_job_that_a_lost_one_has_st
     async def submit(client):
         await client.status()
         client._switch_to(mesh.sites["a"].address)
+        client._return_home = trio.lowlevel.checkpoint
         return await client.submit("toy", "auto", {"sites": "a"})
 
     monkeypatch.setattr(Registry, "wait_planned", lose_the_reply)
@@ -78,3 +79,13 @@ def test_a_refusal_by_a_second_peer_does_not_hide_the_job_that_a_lost_one_has_st
         else:
             with pytest.raises(PlanError, match="was lost, and may have started the job"):
                 mesh.ask("b", submit, "ada")
+
+
+def test_a_client_that_has_failed_over_submits_at_its_own_peer_once_that_is_back():
+    async def submit(client):
+        client._switch_to(mesh.sites["b"].address)
+        return await client.submit("toy", "auto", {"sites": "a"})
+
+    with running("ab", gib=16.0) as mesh:
+        assert mesh.ask("a", submit, "ada").id == mesh.served().id
+        assert mesh.served().owner == "a"

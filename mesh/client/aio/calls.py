@@ -45,6 +45,8 @@ class FailoverClient(ClientBase):
             deadline_s: How long each peer may take, and how long the call waits for room at a busy one.
             anywhere: Whether the call may fail over. Pass False if it must not run twice, or concerns this one peer.
         """
+        if isinstance(request, pb.JobSpec | pb.TrainSpec) and self.address != self._home:
+            await self._return_home()
         first_connection = self._connection_for(request)
         candidates = self._candidates(request, anywhere=anywhere, follows_job=False)
         backoff = Backoff(deadline_s, self._chance_of_pauses)
@@ -64,6 +66,16 @@ class FailoverClient(ClientBase):
             else:
                 self._learn(reply)
                 return reply
+
+    async def _return_home(self) -> None:
+        """Switch to the home peer if it answers again: rule 12 of `mesh.client.failover`."""
+        home = self._dial(self._home)
+        try:
+            await runtime.unary(home, "Status", pb.StatusRequest(), "status", ASK_S)
+        except MeshError:
+            home.close()
+        else:
+            self._adopt(home)
 
     async def _ask_document(
         self, method: str, request: Any, what: str, deadline_s: float = ASK_S, *, anywhere: bool = True
