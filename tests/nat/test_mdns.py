@@ -3,6 +3,7 @@
 import socket
 import time
 from contextlib import closing
+from functools import partial
 from ipaddress import IPv4Interface
 from types import SimpleNamespace
 
@@ -70,7 +71,7 @@ def test_another_cluster_on_the_lan_is_ignored_and_a_forged_announcement_admits_
     with NatFleet() as others, closing(CallProcess(stranger.namespace.prefix)) as forger:
         others.add("theirs", stranger, mdns=False)
         others.wait_ready()
-        forger.call(lambda: announce(cluster_id, "ours-too", stranger.host))
+        forger.call(partial(announce, cluster_id, "ours-too", stranger.host))
         fleet.add("second", router.machine())
         fleet.wait_connected()
         assert fleet.call("second", lambda client: sorted(m["site"] for m in client.status()["members"])) == [
