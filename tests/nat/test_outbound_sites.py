@@ -171,4 +171,4 @@ def test_the_drills_of_routers_and_relays_pass(namespaces, tmp_path):
     command = [*MESH, "drill", "run", "router-restart", "router-address", "kill-relay", "--model", model, "--json"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=900, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert [drill["passed"] for drill in json.loads(done.stdout)["drills"]] == [True] * 3
+    assert [run["passed"] for run in json.loads(done.stdout)["runs"]] == [True] * 3
