@@ -3,6 +3,7 @@
 import json
 from concurrent.futures import Future
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from hashlib import sha256
 
@@ -13,6 +14,7 @@ from mesh.daemon.jobs.rights import User
 from mesh.daemon.power.budget import LEASE_S
 from mesh.daemon.power.life import DAY_S
 from mesh.daemon.power.machine import CommandResult
+from mesh.daemon.power.records import SiteRecords
 from mesh.errors import NotAllowed, PlanError, QuotaExceeded, RequestError
 from mesh.identity.users.quota import Quota
 from mesh.protocol.values import JobStatus
@@ -136,6 +138,19 @@ def test_a_larger_model_wakes_both_and_the_quick_one_waits_for_the_slow_one():
         assert set(job.plan.sites) == {"pc", "cloud"} and mesh.switches.wakes == {"pc": 1, "cloud": 1}
         mesh.all_asleep()
         assert mesh.row("a")["power"]["spent"] == pytest.approx(mesh.switches.cost(woken=True), abs=0.02)
+
+
+def test_two_sites_that_had_no_path_when_they_were_last_seen_are_woken_together(monkeypatch):
+    note = SiteRecords._note
+
+    def note_without_path(records, site, former):
+        note(records, site, former)
+        links = records.get(site).links
+        links[:] = [each if "a" in (each.source, each.target) else replace(each, reachable=False) for each in links]
+
+    monkeypatch.setattr(SiteRecords, "_note", note_without_path)
+    with sleeping(HALF) as mesh:
+        assert set(mesh.submit().plan.sites) == {"pc", "cloud"}
 
 
 def test_after_a_restart_of_the_waker_a_site_that_never_met_the_sleepers_wakes_them():

@@ -314,7 +314,8 @@ class Power:
         records = {name: record for name in names if (record := self.records.get(name)) is not None}
         woken = [site for name, each in records.items() if (site := self._site_of(name, each))]
         sites = {site.name: site for site in (*snapshot.sites, *woken)}
-        known = (link for record in records.values() for link in record.links)
+        # A pair has no path for a moment whenever one end starts or stops. Only waking could correct such a record.
+        known = (link for record in records.values() for link in record.links if link.reachable or link.via)
         links = {(link.source, link.target): link for link in (*known, *snapshot.links)}
         usable = [
             link if link.via in ("", *sites) else replace(link, via="")
