@@ -50,7 +50,7 @@ class ObservedJob(NamedTuple):
     state: str
     detail: str
     plan: Plan | None
-    #: The replicas that answer. None on real peers, whose status does not say so.
+    #: The replicas that answer. None on real peers, whose watcher does not record them.
     ready_replicas: tuple[Replica, ...] | None = None
     #: The standbys that have loaded, as `site/device`.
     ready_standbys: tuple[str, ...] = ()
