@@ -24,12 +24,14 @@ from tests.support.paths import ROOT
 DEVICE = "Vulkan0"
 PREFIX = ROOT / ".venv" / "vulkan"
 _DRIVERS = sorted(PREFIX.glob("share/vulkan/icd.d/lvp_icd*.json"))
+#: As it is before any test moves XDG_CACHE_HOME: in an empty folder all kernels would be compiled again.
+_CACHE = os.environ.get("XDG_CACHE_HOME") or str(Path.home() / ".cache")
 #: For a child or a daemon. ggml lists a software device only where it is named; real GPUs stay out.
 ENVIRONMENT = {
     "MESH_LLAMA_LIBRARY": str(PREFIX),
     "GGML_VK_VISIBLE_DEVICES": "0",
     "VK_ICD_FILENAMES": os.pathsep.join(map(str, _DRIVERS)),
-    "MESA_SHADER_CACHE_DIR": os.environ.get("XDG_CACHE_HOME") or str(Path.home() / ".cache"),  # tests move the latter
+    "MESA_SHADER_CACHE_DIR": _CACHE,
 }
 #: As `ENVIRONMENT`, with lavapipe named twice: a site then has the two like GPUs `PAIR_DEVICES`, which form a group.
 PAIR_ENVIRONMENT = ENVIRONMENT | {"GGML_VK_VISIBLE_DEVICES": "0,0"}
@@ -141,11 +143,13 @@ class RemoteStage:
 
 @functools.cache
 def _process():
-    return ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), _enter)
+    # The child imports this module anew, in the environment of whichever test starts it.
+    environment = PAIR_ENVIRONMENT | {"XDG_CACHE_HOME": _CACHE}
+    return ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), _enter, (environment,))
 
 
-def _enter():
-    os.environ.update(PAIR_ENVIRONMENT)
+def _enter(environment):
+    os.environ.update(environment)
 
 
 def _load(shard):
@@ -173,5 +177,5 @@ def _compile_trials():
 
 
 if __name__ == "__main__" and _DRIVERS:
-    _enter()
+    _enter(PAIR_ENVIRONMENT)
     _compile_trials()

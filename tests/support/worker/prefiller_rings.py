@@ -63,4 +63,5 @@ class HelpedRing:
     def close(self):
         for seat in (*self.cast.seats, *filter(None, [self.prefiller])):
             seat.loop.links.close()
-            seat.loop._model.close()
+            if seat.loop._model is not None:  # or a failed load would hide behind this line's error
+                seat.loop._model.close()
