@@ -43,6 +43,7 @@ def test_unknown_marks_and_a_missed_end_are_found(tmp_path, monkeypatch, old, ne
 
 @pytest.mark.long
 @pytest.mark.parametrize("gguf", [False, True])
-def test_no_family_chats_wrongly(gguf):
+def test_no_family_chats_wrongly(gguf, monkeypatch):
+    monkeypatch.delenv("PIP_NO_INDEX")
     chat_formats.download_templates()
     assert [result for each in FORMATS if (result := chats.check(each, gguf)).startswith("wrong")] == []

@@ -16,7 +16,8 @@ BUGS = {
     "a tied embedding keeps a shard's weights whole": (
         "backends/ggml/narrowing.py",
         "_buffer_types(lib, gpu) | overrides",
-        "_buffer_types(lib, gpu) | {each for each in overrides if not held.tied}",
+        # Every shard's trial of llama.cpp has inner layers of a tied model, and must not meet the bug.
+        "_buffer_types(lib, gpu) | (set() if held.tied and 'token_embd' in str(held.stream.tensors) else overrides)",
         "embedding=tied shape=2,1",
         "SIGABRT",
     ),
