@@ -165,7 +165,7 @@ class WaitRecord:
             yield f"{self.before.owner} went on owning the job, and {self.site} became a second owner."
         successor = next((job for job in self._records if job.owner != self.before.owner), None)
         hit = set() if fault.is_link or fault.action == FaultAction.CUT else set(fault.sites)
-        for replica in self.before.ready_replicas or ():
+        for replica in self.before.ready_replicas:
             sites = ring_sites(replica.stages)
             if successor is not None and not successor.ready_replicas and hit.isdisjoint(sites):
                 yield f"The replica at {listed(sites)} had been ready, but {successor.owner} did not take it over."

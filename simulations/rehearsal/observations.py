@@ -50,8 +50,8 @@ class ObservedJob(NamedTuple):
     state: str
     detail: str
     plan: Plan | None
-    #: The replicas that answer. None on real peers, whose watcher does not record them.
-    ready_replicas: tuple[Replica, ...] | None = None
+    #: The replicas that answer.
+    ready_replicas: tuple[Replica, ...] = ()
     #: The standbys that have loaded, as `site/device`.
     ready_standbys: tuple[str, ...] = ()
     #: The sites that receive weights while no ring is ready, and those whose workers load them.

@@ -89,9 +89,7 @@ def serving(job: ObservedJob) -> str:
     """The `placement` of a job that serves, without the replicas and standbys that are not."""
     assert job.plan is not None, "a ring that is ready has a plan"
     standbys = tuple(standby for standby in job.plan.standbys if standby.key in job.ready_standbys)
-    parts = [placement(replace(job.plan, replicas=job.ready_replicas or (), standbys=standbys))]
-    if job.ready_replicas is None:
-        parts += (f"planned replica {_ring(replica.stages)}" for replica in job.plan.replicas)
+    parts = [placement(replace(job.plan, replicas=job.ready_replicas, standbys=standbys))]
     if job.relays:
         parts.append(f"relayed by {listed(job.relays)}")
     return "; ".join(parts)

@@ -16,7 +16,7 @@ from simulations.rehearsal.real import run_real
 from simulations.rehearsal.real.fitting import fitted, on_loopback
 from simulations.rehearsal.real.sites import own_environment
 from simulations.rehearsal.real.watching import Watcher
-from topology import Snapshot
+from topology import Snapshot, partition
 from topology.scenario import FaultAction, TimedFault
 
 
@@ -88,3 +88,19 @@ def test_the_first_owner_counts_again_once_its_rival_has_yielded():
     for site, owner in ("b", "b"), ("a", "a"), ("b", "a"), ("a", "a"):
         watcher.note_job(site, status(owner, "ready"))
     assert [job.owner for job in watcher.observations.jobs] == ["a", "b", "a"]
+
+
+def test_a_replica_is_recorded_once_its_ring_is_ready(example):
+    plan = partition(example.snapshot, catalog_shape("smollm2:135m"), {"replicas": 2})
+
+    def with_rings(*states):
+        rings = (
+            {"state": state, "workers": [{"device": shard.key} for stage in ring.stages for shard in stage.shards]}
+            for ring, state in zip((plan, *plan.replicas), states, strict=True)
+        )
+        return replace(status("a", "ready"), plan_document=plan.to_dict(), rings=tuple(rings))
+
+    watcher = Watcher(None, "a", {"job": with_rings("ready", "loading")}, zero_s=0.0)
+    for state in "ready", "ready", "missing":
+        watcher.note_job("a", with_rings("ready", state))
+    assert [job.ready_replicas for job in watcher.observations.jobs] == [(), plan.replicas, ()]

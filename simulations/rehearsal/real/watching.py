@@ -16,6 +16,7 @@ from mesh.protocol.job_states import DEGRADED, JobState
 from mesh.protocol.values import JobStatus
 from simulations.processes import Fleet
 from simulations.rehearsal.observations import Observations, ObservedJob, ObservedMember, ObservedTransfer
+from topology.plan import Replica
 
 #: How often a peer is asked while it tells of no event. An answer costs it some milliseconds.
 LOOK_S: Final = 1.0
@@ -122,6 +123,7 @@ def observed_job(name: str, status: JobStatus, at_s: float) -> ObservedJob:
         state=_doing(status),
         detail=status.error or status.waiting_for or status.recovering_from,
         plan=status.plan,
+        ready_replicas=_ready_replicas(status),
         ready_standbys=status.standing_by,
         fetching_at=_sites_in(status, "receiving"),
         loading_at=_sites_in(status, "loading"),
@@ -133,6 +135,13 @@ def _doing(status: JobStatus) -> str:
     return status.state if status.condition == DEGRADED else status.condition
 
 
+def _ready_replicas(status: JobStatus) -> tuple[Replica, ...]:
+    """The replicas of a job's plan whose rings answer."""
+    ready = [{each["device"] for each in ring["workers"]} for ring in status.rings if ring["state"] == JobState.READY]
+    planned = status.plan.replicas if status.plan else ()
+    return tuple(each for each in planned if {shard.key for stage in each.stages for shard in stage.shards} in ready)
+
+
 def _sites_in(status: JobStatus, step: str) -> tuple[str, ...]:
     """The sites at which a job that is not ready waits for this step."""
     return tuple(each["site"] for each in status.progress if each["step"] == step and status.state != JobState.READY)
@@ -141,5 +150,6 @@ def _sites_in(status: JobStatus, step: str) -> tuple[str, ...]:
 def _change_of(status: JobStatus) -> tuple[object, ...]:
     """What has to differ for a status to be recorded."""
     plan = status.plan
-    steps = status.standing_by, _sites_in(status, "receiving"), _sites_in(status, "loading")
+    spares = status.standing_by, [replica.stages for replica in _ready_replicas(status)]
+    steps = spares, _sites_in(status, "receiving"), _sites_in(status, "loading")
     return status.owner, status.state, status.epoch, status.waiting_for, plan and sorted(plan.memory_bytes), steps
