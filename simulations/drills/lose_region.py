@@ -1,4 +1,4 @@
-"""The drill `lose-region`, which follows "Lose a region without downtime" in docs/guide/keep-it-running.md."""
+"""The drill `lose-region`, which follows docs/guide/keep-it-running.md."""
 
 from __future__ import annotations
 

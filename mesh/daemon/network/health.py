@@ -62,7 +62,7 @@ class Observations:
 def problems(seen: Observations) -> list[Problem]:
     """List what is wrong. If this site is shut out, that is all: it says nothing about the others."""
     if seen.site in seen.revoked or any(f" {seen.site} was revoked" in why for why in seen.unanswered.values()):
-        advice = f"to return, move its data directory away, and join with a new `mesh invite --site {seen.site}`"
+        advice = f"to return, move `identity` out of its data directory, and join by `mesh invite --site {seen.site}`"
         return [Problem(seen.site, "revoked", "was revoked, so all other sites ignore it", advice)]
     others = [each for each in seen.known if each.site != seen.site and each.site not in seen.revoked]
     away = {site for site, each in seen.power.items() if each["is_asleep"] or each["is_waking"]}
