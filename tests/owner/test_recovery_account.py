@@ -1,10 +1,14 @@
 """What is told of a recovery: what failed, who noticed, what moved, how long it took, and whether it is exact."""
 
 import json
+import math
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
+import trio
 
+from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
 from mesh.daemon.owner.recovery import Detection, Recovery, RecoveryLog
 from mesh.daemon.serving import numeric_class
 from tests.support.owner.coordinators import expected, request, running, tokens_of
@@ -75,6 +79,16 @@ def test_tokens_are_not_exact_on_another_kind_of_device_or_with_a_lossy_code_els
 
     assert difference(coded(2), coded(2)) == ""
     assert "lossy codes" in difference(coded(2), coded(3))
+
+
+async def test_a_silence_counts_from_the_epoch_if_the_owner_has_seen_no_token(tmp_path, autojump_clock):
+    async with running(tmp_path) as world:
+        job = world.coordinator.job
+        await job.wait_ready()
+        inherited = SimpleNamespace(decoding=True, last_token_s=-math.inf, tokens_total=0)
+        live = LiveEpoch(job.lead, job.plan, world, inherited, {})
+        await trio.sleep(3)
+        assert live.detection().quiet_s == pytest.approx(3)
 
 
 async def test_a_recovery_is_told_with_the_job_and_with_the_request(tmp_path, autojump_clock):

@@ -107,6 +107,7 @@ class LiveEpoch:
             delays_s: How late each site's reports have been. It is updated in place, for the ring's later epochs.
         """
         now = trio.current_time()
+        self._began_at = now
         self.epoch = ring.epoch
         self.plan = plan
         #: When the ring began to serve; infinite until then.
@@ -190,7 +191,8 @@ class LiveEpoch:
     def detection(self) -> Detection:
         """Describe who detected the ring's failure, how, and after how many seconds of silence.
 
-        The silence counts from the last token if requests wait for one, else from the site's last report.
+        The silence counts from the last token if requests wait for one, else from the site's last report. It began
+        within this epoch: a successor may have seen no token, and an earlier recovery has counted its own time.
         """
         now = trio.current_time()
         suspicion = self._cause
@@ -199,7 +201,8 @@ class LiveEpoch:
             if self.serving.decoding
             else self._site_detector.last_report_s(suspicion.site, now)
         )
-        return Detection(suspicion.how.value, suspicion.by or self.ring.owner, max(0.0, now - last_s))
+        quiet_s = max(0.0, now - max(last_s, self._began_at))
+        return Detection(suspicion.how.value, suspicion.by or self.ring.owner, quiet_s)
 
     def suspect_by_gossip(self, site: str) -> None:
         """Ping a site that gossip has declared dead. Gossip may be wrong, if the fault is at our own site."""
