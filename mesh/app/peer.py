@@ -610,6 +610,7 @@ def _published(job: OwnedJob, used_s: float | None = None) -> PublishedJob:
         condition="" if job.condition == job.state else job.condition,
         epoch=0 if title.is_weak else job.counter,
         dormant=job.counter if title.is_weak else None,
+        provisional=title.provisional and not title.dormant,
         priority=job.priority,
         user=job.rights.submitter,
         granted=job.rights.published if job.rights.granted else None,

@@ -114,6 +114,14 @@ def test_keys_of_a_later_release_are_skipped_on_the_disk_and_in_a_successors_rec
     assert (kept.listed, kept.listed_by, kept.rights) == ("key", "b", owned.rights)
 
 
+def test_a_provisional_owner_outranks_a_dormant_copy_even_of_a_later_epoch():
+    dormant = stored().job()
+    provisional = replace(job(), state="recovering", counter=1, ownership=Ownership(provisional=True))
+    claims = [claim_of("a", convert(_entry(each), PublishedJob)) for each in (dormant, provisional)]
+    assert claims == [own_claim(dormant), own_claim(provisional)]
+    assert own_claim(dormant) < own_claim(provisional) < own_claim(replace(provisional, ownership=Ownership()))
+
+
 def test_a_dormant_job_has_the_weakest_claim_also_for_a_peer_that_reads_only_state_and_epoch():
     dormant, running = stored().job(), replace(job(), state="recovering", counter=1)
     assert own_claim(replace(dormant, counter=6)) < own_claim(dormant) < own_claim(running)

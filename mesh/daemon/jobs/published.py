@@ -44,6 +44,8 @@ class PublishedJob(Struct, rename={"granted": "for"}):
     epoch: Natural = 0
     #: In place of `epoch`, if the claim is weak: see `claims.claim_of`.
     dormant: Natural | None = None
+    #: Whether that weak claim is of an owner that runs the job, and not of a copy that was only read from disk.
+    provisional: bool = False
     priority: Annotated[int, Meta(ge=PRIORITIES[0], le=PRIORITIES[1])] = 0
     user: str = ""
     #: The accounts that may use it. Empty if it is only for users with tokens; None if it has no grants.

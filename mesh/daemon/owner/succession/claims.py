@@ -115,8 +115,8 @@ def between_owners(
     }
 
 
-#: The job's rank (1 if any of its rings works, else 0; less 2 if it is dormant or provisional; plus 4 for each update
-#: of its service), and its epoch.
+#: The job's rank (1 if any of its rings works, else 0; less 2 if it is provisional, or 3 if it is dormant; plus 5 for
+#: each update of its service), and its epoch.
 Claim = tuple[int, tuple[int, str]]
 
 
@@ -125,18 +125,20 @@ def claim_of(site: str, entry: PublishedJob) -> Claim:
 
     A later revision outranks all else, because no site may go back behind an update.
     A ready ring outranks any epoch, because a partitioned owner has no ring but raises its epoch for each site that it
-    loses. A dormant job, which was only read from disk, ranks lowest. So does a provisional job, whose site was out of
-    everybody's reach. Both publish their counter as `dormant`. Sites must rank claims alike even if they share no
-    protocol, or both would yield, and the job would be lost.
+    loses. A provisional job, whose site was out of everybody's reach, ranks below the others. A dormant job, which was
+    only read from disk, ranks lowest: it could not take a provisional job's requests, so neither would yield. Both
+    publish their counter as `dormant`. Sites must rank claims alike, or both would yield, and the job would be lost.
     """
-    rank = int(entry.state == JobState.READY) + _rank_of(entry.revisions)
-    return (rank, (entry.epoch, site)) if entry.dormant is None else (rank - 2, (entry.dormant, site))
+    is_dormant = entry.dormant is not None and not entry.provisional
+    rank = _rank(entry.state == JobState.READY, entry.revisions, provisional=entry.provisional, dormant=is_dormant)
+    return rank, (entry.epoch if entry.dormant is None else entry.dormant, site)
 
 
 def own_claim(job: OwnedJob) -> Claim:
     """The strength of this site's claim to own one of its jobs, as a tuple comparable with the result of `claim_of`."""
-    return int(job.is_ready) - 2 * job.ownership.is_weak + _rank_of(job.revisions), job.epoch
+    title = job.ownership
+    return _rank(job.is_ready, job.revisions, provisional=title.provisional, dormant=title.dormant), job.epoch
 
 
-def _rank_of(revisions: Iterable[PublishedRevision]) -> int:
-    return 4 * sum(each.number - 1 for each in revisions)
+def _rank(is_ready: bool, revisions: Iterable[PublishedRevision], *, provisional: bool, dormant: bool) -> int:
+    return is_ready - (3 if dormant else 2 * provisional) + 5 * sum(each.number - 1 for each in revisions)
