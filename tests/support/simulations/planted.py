@@ -14,7 +14,10 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from unittest import mock
 
+import trio
+
 from mesh.app import peer
+from mesh.daemon.host.fencing import Fencing
 from mesh.daemon.host.hosted import HostedJobs
 from mesh.daemon.host.service import PeerService
 from mesh.daemon.host.supervisor import WorkerSupervisor
@@ -181,11 +184,15 @@ def a_recovery_raises_no_epoch(patch):
 )
 def peers_and_workers_obey_old_epochs(patch):
     @patch(HostedJobs, "admit")
-    def admit(original, self, request, now, *, begins=False):
+    def admit(original, self, request):
         if (job := self.find(request)) is None:
-            return original(self, request, now, begins=begins)
+            return original(self, request)
         job.epoch = request.epoch.counter, request.epoch.owner
         return job
+
+    @patch(Fencing, "claim")
+    async def claim(original, self, request):
+        self._jobs.obey(request, trio.current_time())
 
     @patch(EpochLoop, "_fence")
     def fence(original, self, epoch):
@@ -230,8 +237,8 @@ def ended_jobs_keep_their_memory(patch):
 
 @bug("owners_are_lost_before_they_are_succeeded", seed=9, kinds=("cut:link", "one_way"))
 def a_successor_takes_over_whoever_hears_the_owner(patch):
-    @patch(MeshView, "hears")
-    async def hears(original, self, site):
+    @patch(MeshView, "owns")
+    async def owns(original, self, site, job):
         return False
 
 
