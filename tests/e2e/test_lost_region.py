@@ -39,7 +39,7 @@ def test_the_ring_in_the_other_region_answers_on_when_the_owners_region_is_lost(
     with Fleet(sites, rtts_ms=rtts_ms, http=True, identities=True, own_disks=True) as fleet:
         wait_converged(fleet, "a1", WAIT_S)
         with mesh.connect(fleet.address("a1")) as client:
-            job = client.submit(path, constraints={"replicas": 2}).wait(4 * WAIT_S)
+            job = client.submit(path, constraints={"replicas": 2, "stages": 1, "shards": 1}).wait(4 * WAIT_S)
             assert sorted(ring[0][0] for ring in ring_sites(job)) == ["a", "b"]
             ((far,),) = (ring for ring in ring_sites(job) if ring[0].startswith("b"))
             until(lambda: "-r1, epoch 1: ready" in fleet.log("a1") and len(job.refresh().successors) == 2)
@@ -94,7 +94,7 @@ def test_a_job_with_two_rings_answers_through_a_rolling_upgrade(tiny, order):
 def test_a_job_gets_its_worker_back_at_a_site_that_it_had_gone_on_without(tmp_path):
     path = shutil.copy(f"{SMOLLM}.Q4_1.gguf", tmp_path / "smol.gguf")
     device = ("cpu,threads=1,memory=2GiB",)
-    sites = [SiteSpec("home", (DEVICE,)), SiteSpec("b", device), SiteSpec("c", device)]
+    sites = [SiteSpec("home", ("none",)), SiteSpec("b", device), SiteSpec("c", device)]
     constraints = {"stages": 1, "shards": 1, "rebalance": False}
     with Fleet(sites, identities=True, own_disks=True) as fleet:
         wait_converged(fleet, "home", WAIT_S)
