@@ -159,6 +159,16 @@ def test_a_batch_goes_on_at_another_peer_over_few_connections(peer, job, request
     assert job.mesh.address == other.address and len(job.mesh._former_connections) < 20
 
 
+def test_a_request_may_end_just_as_the_caller_begins_to_wait(job, monkeypatch):
+    class Preempted(batch.Future):
+        def set_running_or_notify_cancel(self):
+            time.sleep(0.2)  # the loop's thread goes on
+            return super().set_running_or_notify_cancel()
+
+    monkeypatch.setattr(batch, "Future", Preempted)
+    assert texts(job.generate_many(numbers(3))) == numbers(3)
+
+
 @pytest.mark.parametrize("run", [trio.run, lambda main: asyncio.run(main(), debug=True)], ids=["trio", "asyncio"])
 def test_the_async_form_takes_plain_and_async_iterables(peer, run):
     async def prompts():

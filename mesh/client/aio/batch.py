@@ -103,8 +103,9 @@ class Batch:
 
     def next_end(self, ended: int) -> Future[None]:
         """Return a future that is done once more than `ended` requests have ended."""
-        self._sender.waiter = waiter = Future[None]()
+        waiter = Future[None]()
         waiter.set_running_or_notify_cancel()  # so that a cancelled caller leaves it to the loop
+        self._sender.waiter = waiter  # only now, because the loop may finish it at once
         if self._sender.ended > ended:
             self._loop.call_soon_threadsafe(self._sender.wake)
         return waiter
