@@ -1,7 +1,7 @@
 """Looks for the absent sites of a ring that does not serve, and proposes a former plan once its sites are back.
 
-The former plans are the one that has served last, and the last one that a ring which is down has tried. Each gets one
-try for each return.
+The former plans are the one that has served last, and the last few whose loads the ring had to leave: their workers
+may have finished meanwhile. Each plan gets one try for each return.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import logging
 import math
 from collections.abc import Callable, Collection
 from dataclasses import replace
+from typing import Final
 
 import trio
 
@@ -22,11 +23,14 @@ from mesh.daemon.owner.proposals.woken import WokenPlans
 from mesh.daemon.owner.timing import AGAIN_S, GLANCE_S, TICK_S
 from mesh.errors import MeshError
 from topology.network.reach import are_connected
-from topology.plan import Plan
+from topology.plan import Plan, Stage
 from topology.snapshot import Snapshot
 from topology.weights.rules import USUAL_WAKE_S, fetches_first, is_clearly_sooner, wakes_former_sites
 
 logger = logging.getLogger(__name__)
+
+#: A ring awaits at most so many plans, so that a long outage with many attempts does not pile them up.
+_MAX_AWAITED: Final = 4
 
 
 class Returns:
@@ -45,9 +49,14 @@ class Returns:
 
     def note_absences(self, snapshot: Snapshot) -> None:
         """Await those former plans that cannot serve now."""
-        formers = [plan for plan in (self._ring.home, self._ring.plan) if plan is not None]
-        awaited = [plan.stages for plan in self._awaited]
-        self._awaited = [plan for plan in formers if plan.stages in awaited or not self.is_whole(plan, snapshot)]
+        home, awaited = self._ring.home, [plan.stages for plan in self._awaited]
+        # A ring forgets its home when its constraints no longer allow what it has loaded.
+        formers = filter(None, (home, self._ring.plan, *(self._awaited if home else ())))
+        distinct: dict[tuple[Stage, ...], Plan] = {}
+        for plan in formers:
+            if plan.stages in awaited or not self.is_whole(plan, snapshot):
+                distinct.setdefault(plan.stages, plan)
+        self._awaited = [*distinct.values()][:_MAX_AWAITED]
 
     def note_epoch(self, plan: Plan) -> None:
         """Record that the ring tries a plan."""
