@@ -19,6 +19,7 @@ from mesh.daemon.owner.deployment.migration import (
     in_place,
     prepare_migration,
     time_left_s,
+    worth_mirroring,
 )
 from mesh.daemon.owner.job import OwnedJob
 from mesh.errors import PeerUnreachable, PlanError, WorkerError
@@ -373,6 +374,16 @@ def test_a_ring_without_taps_feeds_no_new_stage_that_expects_them():
     tapping = replace(after, model=replace(after.model, head=DraftHeadSpec(1, 1, 1, True, taps=(1, 4))))
     loaded = ["x/cpu0", "y/cpu0"]
     assert feeds(NOW, after, loaded) and not feeds(NOW, tapping, loaded)
+
+
+def test_no_mirror_slows_the_answers_that_a_ring_finishes_before_it_moves():
+    """The stage at b has no source of its new inputs, so it stays cold."""
+    shifted = plan((0, 2, shard("a", "cpu0#1")), (2, 6, shard("b")))
+    assert worth_mirroring(NOW, shifted, ["b/cpu0"], ["a/cpu0#1"]) == set()
+    elsewhere = plan((0, 2, shard("x")), (2, 6, shard("b")))
+    assert worth_mirroring(NOW, elsewhere, ["b/cpu0"], ["x/cpu0"]) == {"x/cpu0"}
+    warm = plan((0, 2, shard("a", "cpu0#1")), (2, 6, shard("y")))
+    assert worth_mirroring(NOW, warm, [], ["a/cpu0#1", "y/cpu0"]) == {"a/cpu0#1", "y/cpu0"}
 
 
 def test_the_prompts_of_a_backlog_add_up_in_the_time_that_a_ring_needs_to_finish():

@@ -109,7 +109,7 @@ async def prepare_migration(
     here = dict(zip((s.key for s in beside_it.shards), following.shards, strict=True))
     step = step or _with_slots(beside_it, lambda shard: here[shard.key].device if shard.key in late else shard.device)
     on_loaded()
-    caught_up = await _catch_up(present, coming, addresses, loaded)
+    caught_up = await _catch_up(present, coming, addresses, worth_mirroring(plan, step, migrated, loaded))
     await _connect_ahead(present, step, addresses)
     return Migration(step, _cold(plan, step, migrated, caught_up))
 
@@ -169,6 +169,16 @@ def feeds(plan: Plan, following: Plan, loaded: Collection[str]) -> dict[int, Sha
             before = following.stages[number - 1].rank0
             found[number] = ShardChannel(before, stage.rank0, "shadow", "previous", connector_rank=number)
     return found
+
+
+def worth_mirroring(plan: Plan, following: Plan, migrated: Collection[str], loaded: Collection[str]) -> set[str]:
+    """Those newly `loaded` workers of `following` that should catch up with the ring of `plan`. Pure.
+
+    If another stage stays cold, the ring finishes its answers first. A mirror on one of its devices would delay them.
+    """
+    fed = {following.stages[number].rank0.key for number in feeds(plan, following, loaded)}
+    busy = plan.devices if _cold(plan, following, migrated, fed) else ()
+    return {key for key in loaded if device_of(key) not in busy}
 
 
 async def _catch_up(present: Standbys, coming: Standbys, addresses: Addresses, loaded: Collection[str]) -> set[str]:
