@@ -170,6 +170,11 @@ class Stage:
         """The shards that have a worker of their own. The worker of a GPU group is that of rank 0."""
         return self.shards[:1] if self.is_group else self.shards
 
+    @property
+    def parts(self) -> tuple[Stage, ...]:
+        """The stage, cut into the part of each worker. A worker keeps its weights when another one is lost."""
+        return (self,) if len(self.workers) == 1 else tuple(replace(self, shards=(each,)) for each in self.shards)
+
 
 @dataclass(frozen=True, slots=True)
 class Predicted:

@@ -12,8 +12,10 @@ from mesh.scenarios.models import find_model
 from tests.support.topology import meshes
 from topology import Site, Snapshot, partition
 from topology.files.cluster import read_cluster
-from topology.replan.inventory import loaded_stages, workers_of
+from topology.replan.inventory import loaded_parts, loaded_stages, workers_of
 from topology.snapshot import Disk, ModelCopy
+from topology.weights.disks import Disks
+from topology.weights.estimate import time_to_serve
 from topology.workers import Worker, WorkerState
 
 LARGE, QUANTISED = find_model("llama-3.3-70b"), find_model("llama-2-70b:Q4_0")
@@ -53,6 +55,16 @@ def test_the_inventory_of_a_plan_is_what_hosts_are_told_to_load(snapshot, model)
     assert loaded_stages(plan.model, plan.stages, workers) == list(plan.stages)
     assert loaded_stages(plan.model, plan.stages, {"s0": workers["s0"][1:]}) == [plan.stages[1]]
     assert loaded_stages(plan.model, plan.stages, changed(workers, held="float32")) == []
+
+
+@pytest.mark.parametrize(("groups", "share"), [(False, 0.5), (True, 1.0)], ids=["two workers", "a GPU group"])
+def test_a_stage_that_has_lost_a_worker_reads_only_its_weights_and_prefills_all_layers(groups, share):
+    snapshot = mesh("2 x L40S", gpu_groups=groups)
+    plan = partition(snapshot, QUANTISED, {"stages": 1, "shards": 2})
+    estimate = partial(time_to_serve, Disks(snapshot, plan.model), plan.stages, layer_prefill_s=lambda stage: 1.0)
+    cold, warm = estimate(), estimate(loaded=loaded_parts(plan.model, plan.stages, {"s0": workers_of(plan)["s0"][1:]}))
+    assert warm.loaded_bytes == pytest.approx(share * cold.loaded_bytes, rel=0.05)
+    assert warm.prefill_s == cold.prefill_s == plan.model.layers
 
 
 def test_of_a_device_s_workers_the_one_with_the_most_layers_counts_as_the_files_number_them():

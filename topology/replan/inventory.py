@@ -33,7 +33,7 @@ def workers_of(plan: Plan) -> Inventory:
 
 
 def loaded_stages(model: ModelSpec, stages: Iterable[Stage], workers: Inventory) -> list[Stage]:
-    """Those `stages` whose workers are all there, each with the layers that these have: `loaded` of `time_to_serve`.
+    """Those `stages` whose workers are all there, each with the layers that these have.
 
     A worker counts on its device, whatever its slot. Of several, the one with the most of the stage's layers does.
     """
@@ -43,6 +43,15 @@ def loaded_stages(model: ModelSpec, stages: Iterable[Stage], workers: Inventory)
         if common := first.intersection(*others):
             _, start, end = max((min(end, stage.end) - max(start, stage.start), start, end) for start, end in common)
             found.append(replace(stage, start=start, end=end))
+    return found
+
+
+def loaded_parts(model: ModelSpec, stages: Iterable[Stage], workers: Inventory) -> list[Stage]:
+    """The `loaded_stages`, and the loaded `Stage.parts` of the other `stages`: `loaded` of `time_to_serve`."""
+    found = []
+    for stage in stages:
+        whole = loaded_stages(model, [stage], workers)
+        found += whole if whole or len(stage.workers) == 1 else loaded_stages(model, stage.parts, workers)
     return found
 
 

@@ -18,7 +18,7 @@ from topology.model import GGML, ModelSpec
 from topology.network.network_model import Group, Node
 from topology.plan import Plan, Shard, Stage, Standby
 from topology.replan.cached import following
-from topology.replan.inventory import Inventory, loaded_stages, workers_of
+from topology.replan.inventory import Inventory, loaded_parts, workers_of
 from topology.replan.loaded import LoadedWeights
 from topology.replan.reuse import LONG, assembled, loaded_rings, rearranged, refilled, usable_nodes
 from topology.replan.streams import streamed_value
@@ -226,7 +226,7 @@ def steadiest(
 
     @cache
     def estimate(stages: tuple[Stage, ...]) -> Estimate:
-        return time_to_serve(disks, stages, loaded=loaded_stages(search.model, stages, workers))
+        return time_to_serve(disks, stages, loaded=loaded_parts(search.model, stages, workers))
 
     near = [(best, estimate(best.stages))]
     moving_s = _moving_s(near[0][1])

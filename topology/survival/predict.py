@@ -30,7 +30,7 @@ from topology.cost.computing import PREFILL_TOKENS
 from topology.errors import TopologyError
 from topology.network.reach import are_connected, used_relays
 from topology.placement import may_change_owner, placement, withheld_sites
-from topology.plan import Plan
+from topology.plan import Plan, Stage
 from topology.snapshot import Snapshot
 from topology.survival.losses import Loss, devices_of, hops_of, site_of
 from topology.survival.rings import at_rate, joined, rate_of, rings_of, with_loaded
@@ -321,7 +321,7 @@ def _replaced(
     estimate = time_to_serve(
         Disks(snapshot, plan.model, ring).without(loss.sites),
         plan.stages,
-        loaded=[stage for stage in ring.stages if not loss.hits(shard.key for shard in stage.shards)],
+        loaded=_survivors(ring, loss),
         layer_prefill_s=predicted_prefill(plan, positions),
         fetching=() if job.is_withheld else None,
     )
@@ -338,6 +338,15 @@ def _replaced(
         fetched_bytes=sum(transfer.lacking_bytes.values()),
         read_bytes=estimate.read_bytes,
     )
+
+
+def _survivors(ring: Plan, loss: Loss) -> list[Stage]:
+    """The stages of a ring that a loss spares, and the `Stage.parts` that it spares of the others."""
+
+    def is_spared(stage: Stage) -> bool:
+        return not loss.hits(shard.key for shard in stage.shards)
+
+    return [part for stage in ring.stages for part in ([stage] if is_spared(stage) else filter(is_spared, stage.parts))]
 
 
 def _crowded(rings: Sequence[Plan], before: Sequence[Plan]) -> list[Plan]:

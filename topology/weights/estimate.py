@@ -63,11 +63,12 @@ def time_to_serve(
 ) -> Estimate:
     """Estimate how long a ring of these stages needs until its requests get their next token.
 
-    The workers of the `loaded` stages still have their weights and KV caches. `layer_prefill_s(stage)` is the time of
-    the texts in flight in one layer of a stage. `wake_s` is the longest time that one of the sites takes to wake. Only
-    the sites in `fetching` (default: all) can lack weights.
+    The workers of the `loaded` stages still have their weights and KV caches. Those of `Stage.parts` among them have
+    only their weights. `layer_prefill_s(stage)` is the time of the texts in flight in one layer of a stage. `wake_s` is
+    the longest time that one of the sites takes to wake. Only the sites in `fetching` (default: all) can lack weights.
     """
     former = {stage.rank0.key: stage for stage in loaded}
+    held = {(stage.start, stage.end, cut) for stage in former.values() for cut in _cuts(stage)}
     read_bytes: dict[str, float] = defaultdict(float)
     prefills_s, start_s = [], 0.0
     for stage in stages:
@@ -79,8 +80,9 @@ def time_to_serve(
         unread = [layer for layer in new if before is None or not before.start <= layer < before.end]
         if unread:
             shares = disks.shares(stage)
-            for shard in stage.shards:
-                read_bytes[shard.site] += disks.size_bytes(unread) * shares[shard.key]
+            for shard, cut in zip(stage.shards, _cuts(stage), strict=True):
+                if stage.is_group or (stage.start, stage.end, cut) not in held:
+                    read_bytes[shard.site] += disks.size_bytes(unread) * shares[shard.key]
     *others_s, busiest_s = sorted(prefills_s)
     return Estimate(
         wake_s,

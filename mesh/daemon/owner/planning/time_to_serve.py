@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import replace
 
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.planning.estimates import estimate
@@ -12,7 +11,7 @@ from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.daemon.owner.ring_state import RingState
 from mesh.daemon.owner.timing import TICK_S
 from topology.plan import Plan, Stage
-from topology.replan.inventory import Inventory, loaded_stages
+from topology.replan.inventory import Inventory, loaded_parts
 from topology.slots import device_of
 from topology.snapshot import Snapshot
 from topology.weights.estimate import Estimate
@@ -68,18 +67,13 @@ class TimeToServe:
         return loaded_workers({site: self._view.workers(site) for site in sites}, self._ring.id)
 
     def _loaded(self, plan: Plan, stages: Sequence[Stage], absent: Collection[str]) -> list[Stage]:
-        """Those `stages` of the model of `plan` whose workers are loaded, at other sites than the `absent` ones."""
+        """The `loaded_parts` of these `stages` of the model of `plan`, at other sites than the `absent` ones."""
         sites = {shard.site for stage in stages for shard in stage.shards}.difference(absent)
-        return loaded_stages(plan.model, stages, self.workers(sites))
+        return loaded_parts(plan.model, stages, self.workers(sites))
 
 
 def _by_worker(plan: Plan) -> list[Stage]:
-    """A plan's stages, cut into the part of each worker. Shards may be at several sites, and survive alone."""
-    return [
-        part
-        for stage in plan.stages
-        for part in ([stage] if stage.is_group else (replace(stage, shards=(shard,)) for shard in stage.shards))
-    ]
+    return [part for stage in plan.stages for part in stage.parts]
 
 
 def _weights(part: Stage) -> tuple[object, ...]:
