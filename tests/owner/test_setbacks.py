@@ -145,6 +145,8 @@ async def test_a_request_that_always_breaks_the_ring_is_ended_and_the_others_los
         assert world.coordinator.job.recovery_log.losses == MAX_BREAKS + (index > 0)
         await reported()
         assert world.coordinator.rings.lead.serving.recoveries == {said[0]: 2}
+        # The owner's calls and reports overtake each other, and it backs off unless it hears of the cause in time.
+        assert [world.manager().report().poisoned_in for _ in "12"] == [world.coordinator.job.counter - 1] * 2
 
 
 async def test_a_request_that_waits_in_a_quarantine_is_told_that_the_workers_get_on(tmp_path, autojump_clock):

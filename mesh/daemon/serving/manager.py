@@ -426,7 +426,8 @@ class RequestManager:
         for request in poisoned:
             broke = f"the ring broke {request.breaks} times in a row under request {request.name}"
             request.fail(RequestError(f"{broke}; last: {loss.reason}"))
-        self.measurer.poisoned(len(poisoned))
+        if poisoned and self.epoch is not None:
+            self.measurer.poisoned_in = self.epoch.counter
 
     def acquit(self) -> None:
         """Forget the breaks that count against the requests, because the plan is to blame for them."""

@@ -33,6 +33,8 @@ class RingMeasurer:
         self._last_prefill = (0.0, 0)
         self._reported_window_s = self.paces.closed_s
         self._news = RingReport()
+        #: See `RingReport.poisoned_in`.
+        self.poisoned_in = 0
 
     def begin_epoch(self, stages: int) -> None:
         """Measure anew, for a ring of so many `stages`."""
@@ -75,10 +77,6 @@ class RingMeasurer:
         self._news.ended.append(ended)
         del self._news.ended[:-_MAX_ENDED]
 
-    def poisoned(self, count: int) -> None:
-        """Record that the quarantine has ended so many requests."""
-        self._news.poisoned += count
-
     def result(self, request: Request, index: int, before_s: float | None, streams: int, counter: int) -> bool:
         """Record the result `index` that a request has just accepted, among so many `streams` of the epoch `counter`.
 
@@ -114,6 +112,7 @@ class RingMeasurer:
         """Return the measurements, and what has happened since the last call."""
         report, self._news = self._news, RingReport()
         report.answered_in, report.computed_s, report.code_rms = self.answered_in, self._computed_s, self._code_rms
+        report.poisoned_in = self.poisoned_in
         if report.results:
             report.passes = self.passes
         if self._reported_window_s != self.paces.closed_s:

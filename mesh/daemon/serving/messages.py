@@ -303,6 +303,8 @@ class RingReport(Struct):
     need: ContextNeed = ContextNeed()
     #: The last epoch that has given a result.
     answered_in: Natural = 0
+    #: The last epoch whose break has made the quarantine end a request. Every later report has it, whichever is first.
+    poisoned_in: Natural = 0
     #: The model's time in the pass that gave the epoch's first result.
     computed_s: Seconds = 0.0
     code_rms: Seconds = 0.0
@@ -313,8 +315,6 @@ class RingReport(Struct):
     results: _Count = 0
     tokens: _Count = 0
     ended: Annotated[list[EndedRequest], Meta(max_length=2 * MAX_REQUESTS)] = []
-    #: How many requests the quarantine has ended.
-    poisoned: _Count = 0
     #: None without new tokens.
     passes: PassLog | None = None
     paces: PaceFigures | None = None

@@ -383,5 +383,5 @@ def _sizes(job: ServedJob) -> list[tuple[int, int] | None]:
 def _news(report: RingReport) -> RingReport:
     """Only what has happened, of a ring that another site serves now."""
     return RingReport(
-        answered_in=report.answered_in, tokens=report.tokens, ended=report.ended, poisoned=report.poisoned
+        answered_in=report.answered_in, tokens=report.tokens, ended=report.ended, poisoned_in=report.poisoned_in
     )

@@ -123,7 +123,7 @@ class RingTraffic:
         self._awaited: list[LiveRequest] = []
         self._awaited_need, self._awaited_until = ContextNeed(), -math.inf
         self._paced_at = self._used_at = -math.inf
-        self._poisoned = 0
+        self._poisoned_in = 0
         #: The context that new requests get while the ring waits to shrink, and until when.
         self._limit = (0, -math.inf)
         self._is_finishing = False
@@ -265,7 +265,7 @@ class RingTraffic:
         now, ring = trio.current_time(), self.ring
         ring.answered_in = max(ring.answered_in, min(report.answered_in, ring.counter))
         self.tokens_total += report.tokens
-        self._poisoned += report.poisoned
+        self._poisoned_in = max(self._poisoned_in, min(report.poisoned_in, ring.counter))
         self.code_rms = max(self.code_rms, report.code_rms)
         for ended in report.ended:
             self.recoveries[ended.recoveries] += 1
@@ -377,16 +377,15 @@ class RingTraffic:
         cause = self.ring.recovery_log.cause
         self._servers.command(self.site, CountLoss(self.ring.id, reason[:2000], cause[:2000], blameless, is_external))
 
-    async def lost(self, reason: str, *, blameless: bool, is_external: bool = False) -> int:
-        """As `note_loss`. Returns how many requests have ended because they repeatedly crash the ring."""
-        before = self._poisoned
+    async def lost(self, reason: str, *, blameless: bool, is_external: bool = False) -> bool:
+        """As `note_loss`. Returns whether a request has ended because it repeatedly crashes the ring."""
         self.note_loss(reason, blameless=blameless, is_external=is_external)
         if self.has_suspect and not blameless and self.site:  # otherwise no request ends, and a recovery need not wait
             try:
                 await self._servers.call(self.site)
             except MeshError:
-                return 0
-        return self._poisoned - before
+                return False
+        return self._poisoned_in == self.ring.counter
 
     async def resume(self, loaded: Mapping[str, LoadedShard], refused_counter: int) -> Resumed:
         """Begin the ring's epoch at its first site, and learn what its `loaded` workers keep. Raises MeshError."""

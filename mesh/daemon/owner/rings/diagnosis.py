@@ -217,8 +217,8 @@ class Diagnosis:
             return await self._count_deploy_failure(loss, spec, now)
         if not loss.blameless and self._ring.plan is not None:
             self._planning.drafts.note_break(self._context.model(), self._ring.plan)
-        ended_requests = await self._serving.lost(loss.reason, blameless=loss.blameless, is_external=loss.is_external)
-        return self._losses.note(loss, now, excused=ended_requests > 0)
+        was_poison = await self._serving.lost(loss.reason, blameless=loss.blameless, is_external=loss.is_external)
+        return self._losses.note(loss, now, excused=was_poison)
 
     async def _count_deploy_failure(self, loss: DeployFailure, spec: EpochSpec, now: float) -> LossVerdict:
         """Do the work of `_count_loss` for an epoch that never came to serve."""
@@ -232,10 +232,10 @@ class Diagnosis:
         ring.dials.clear()  # a site that could open connections before may not be able to any more
         if spec.move is not None and not loss.sites:
             self._detours.failed(spec.move, now)
-        ended_requests = 0
+        was_poison = False
         if loss.suspects_requests:
-            ended_requests = await self._serving.lost(loss.reason, blameless=False, is_external=loss.is_external)
-        excused = ended_requests > 0 or is_device_fault(error)  # the next plan leaves a faulty device out
+            was_poison = await self._serving.lost(loss.reason, blameless=False, is_external=loss.is_external)
+        excused = was_poison or is_device_fault(error)  # the next plan leaves a faulty device out
         verdict = self._losses.note(loss, now, excused=excused, persists=ring.patience >= Patience.FOR_ERRORS)
         if device_of(loss.shard.worker) in {*ring.feedback.faulty, *self._losses.refusing_devices}:
             ring.crashes.note_bad_device(loss.shard.worker)
