@@ -23,6 +23,7 @@ Rules:
    a plan that serves a minute sooner may be a tenth slower. After a loss, a *stopgap* may be any slower, if it would
    finish a typical request in a much shorter time, and 10 s sooner. The job fetches the faster plan's weights while the
    stopgap serves, so a job with `rebalance=false` takes none but the devices that it has had, and stays there.
+   A ring that has dropped a constraint, and breaks without losing a worker, is a stopgap too.
    A stopgap may also have less than the job's `context`.
    The job keeps such a stopgap while the plan with the whole context would *crawl*: take ten times as long for a
    typical request, as tensor parallelism across an ocean does. A long text would take hours there.

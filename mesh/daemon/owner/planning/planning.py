@@ -74,7 +74,7 @@ from topology.placement import withheld_sites
 from topology.plan import FallbackMemory
 from topology.replan.fit import fits as fits_mesh
 from topology.replan.fit import still_fits
-from topology.replan.inventory import loaded_stages
+from topology.replan.inventory import loaded_parts, loaded_stages
 from topology.replan.keep import NEARLY_BEST, STAY
 from topology.slots import device_of
 from topology.snapshot import Device, Site, Snapshot
@@ -681,7 +681,7 @@ class RingPlanner:
         Rather than give up a constraint, the ring takes sites of earlier losses that answer again, as in a rolling
         restart.
         """
-        found = await self._unless_on_suspect(await self._following(info))
+        found = await self._unless_former(await self._following(info))
         if (stopgap := await self.shortened_stopgap(info, found)) is not None:
             found, self.is_shortened = stopgap, True
         earlier = list(filter(self._view.alive, self._losses.sites(trio.current_time()) - self._losses.absent))
@@ -690,19 +690,33 @@ class RingPlanner:
         self._losses.pardon(back)
         return await self._following(info)
 
-    async def _unless_on_suspect(self, found: Plan) -> Plan:
-        """The former plan, if `found` would give up healthy workers for the device on which a worker has just died."""
+    async def _unless_former(self, found: Plan) -> Plan:
+        """The former plan if it is a stopgap, or if `found` gives up healthy workers for the device of a dead one."""
         ring, former, losses = self._ring, self._ring.plan, self._losses
-        if former is None or losses.absent or losses.exclusions() or losses.died_on not in found.devices:
+        if former is None or losses.absent or losses.exclusions() or self.sizing.is_outgrown(former):
             return found
         keeps_workers = _workers(former, but=losses.died_on) <= _workers(found, but=losses.died_on)
-        if keeps_workers or self.sizing.is_outgrown(former):
+        if (keeps_workers or losses.died_on not in found.devices) and not self._is_loaded_stopgap(former, found):
             return found
         await await_rival_owner(ring, self._view)
         former = replace(ring.standbys.without_mirrors(ring.standbys.without_failed(former)), displaces=())
         down = {ring.id, *(other.id for other in ring.job.rings if not other.is_placed)}
         has_memory = fits_mesh(replace(former, standbys=()), self._view.snapshot().without_workers(down))
         return former if has_memory and former.devices.isdisjoint(self._taken(only_placed=True)) else found
+
+    def _is_loaded_stopgap(self, former: Plan, found: Plan) -> bool:
+        """Whether a plan that has dropped a constraint, so that the planner ignores it, could serve on at once.
+
+        `shortened_stopgap` decides on a plan that lacks context.
+        """
+        ring = self._ring
+        if not (ring.wanted.rebalance and self.gives_up(former)) or former.context < (ring.wanted.context or 0):
+            return False
+        snapshot = self._view.snapshot()
+        workers = reusable_workers(snapshot, ring.id)
+        is_loaded = tuple(loaded_stages(former.model, former.stages, workers)) == former.stages
+        late = estimate(snapshot, ring, found, loaded=loaded_parts(found.model, found.stages, workers))
+        return is_loaded and former.devices.isdisjoint(ring.feedback.faulty) and is_stopgap(0.0, late.wait_s)
 
     async def _following(self, info: ModelInfo) -> Plan:
         """Try ever weaker demands: refusing devices, then those of rings without a place, then a shorter context.
