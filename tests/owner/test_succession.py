@@ -18,7 +18,7 @@ from mesh.daemon.owner.planning import drafting
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.succession.claims import owned
 from mesh.daemon.owner.succession.order import first
-from mesh.daemon.owner.succession.replication import JobReplicator
+from mesh.daemon.owner.succession.replication import BATCH_S, JobReplicator
 from mesh.daemon.owner.succession.successor import EARLIER_S, SETTLED_S, SILENT_S, WARM_S, Successor
 from mesh.errors import JobFailed, JobNotFound, ModelError, ModelMissing, NotAllowed, PeerUnreachable, RequestError
 from mesh.wire.v1 import mesh_pb2, peer_pb2
@@ -182,6 +182,21 @@ async def test_a_successor_that_lacks_the_named_draft_model_goes_on_without_it(t
         await trio.sleep(2)
         assert had + await read(heir, request(job, received=had)) == expected(TOKENS)
         assert heir.get(job.id).info.draft is None
+
+
+async def test_the_record_of_a_new_epoch_waits_for_no_further_changes(tmp_path, autojump_clock):
+    """A successor with the former record would load the workers again that the new epoch has released."""
+    async with three_sites(tmp_path) as (world, job):
+        await trio.sleep(5)
+        for _ in range(3):
+            counter = job.counter
+            world.fail(job.plan.ring[0], "a step failed", epoch=world.epoch(job.lead))
+            while job.counter == counter:
+                job.notify()  # so the records are being batched
+                await trio.sleep(BATCH_S / 20)
+            await trio.sleep(BATCH_S / 20)
+            assert job.successors.in_sync(job.counter)
+            await job.wait_ready()
 
 
 async def test_a_successor_goes_on_with_job_and_requests_of_a_lost_owner(tmp_path, autojump_clock):

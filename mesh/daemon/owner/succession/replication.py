@@ -24,7 +24,7 @@ from topology.placement import is_confined, to_leave
 
 logger = logging.getLogger(__name__)
 
-#: Changes are batched for this long.
+#: Changes are batched for this long, except a new epoch: it releases workers that the former record counts on.
 BATCH_S: Final = TICK_S / 5
 #: The interval of empty heartbeat records, because a connection to a dead machine looks open for a long time.
 HEARTBEAT_S: Final = TICK_S
@@ -160,7 +160,9 @@ class JobReplicator:
                         mark_synced(counter)
                     elif packed and not has_no_offer:
                         job.successors.note_preparing(site, trio.current_time())
-                    await trio.sleep(BATCH_S)
+                    with trio.move_on_after(BATCH_S):
+                        while job.counter == counter:
+                            await job.changed()
                     with trio.move_on_after(HEARTBEAT_S):
                         await changes.wait()
             nursery.cancel_scope.cancel()
