@@ -78,8 +78,8 @@ def test_the_successor_of_a_lost_owner_goes_on_with_the_mirror_of_its_stage(mirr
 @pytest.mark.parametrize("shape", [{"shards": 2}, {"replicas": 2}], ids=["shards", "replica"])
 def test_a_mirror_takes_over_in_a_gguf_job_of_this_shape(model, shape):
     sites = [SiteSpec(name, ("cpu,threads=1,memory=1GiB,flops=2e10,bandwidth=5e9",)) for name in "abcd"]
-    # The stated speeds are not this machine's, so the job would move, and get other mirrors.
-    fixed = {"stages": 1, "context": 2048, "draft": "off", "rebalance": False}
+    # The stated speeds are not this machine's, so the job would move. A prefiller would take a mirror's device.
+    fixed = {"stages": 1, "context": 2048, "draft": "off", "rebalance": False, "prefiller": False}
     rings = shape.get("replicas", 1)
     with Fleet([SiteSpec("hub", ("none",)), *sites], identities=True) as fleet, ExitStack() as stack:
         wait_converged(fleet, "hub", TIMEOUT_S)
