@@ -11,6 +11,7 @@ from mesh.daemon.owner.decision.ranking import Patience, RingFacts
 from mesh.daemon.owner.decision.steps import Drop, Fail, Load, Prepare, Release, Search, Switch, Wait
 from mesh.daemon.owner.decision.suspicions import Charge, Suspicions
 from mesh.daemon.owner.timing import AGAIN_S, OUTAGE_S
+from tests.support.owner.plans import plan, shard
 from tests.support.owner.toy_job import SITES, ToyJob, at, mesh_of, worker
 from topology import Constraints, TopologyError
 from topology.workers import WorkerState
@@ -74,6 +75,22 @@ def test_a_takeover_waits_for_no_search_of_another_ring():
 def test_a_ring_that_is_down_takes_the_candidate_that_answers_soonest():
     standby, former = candidate("b", Kind.TAKEOVER, wait_s=40), candidate("c", Kind.RETURN, wait_s=1)
     assert steps(ring(Phase.DOWN), candidates=[standby, former]) == [Switch("j", former)]
+
+
+@pytest.mark.parametrize(
+    ("asked", "step"),
+    [
+        ({"private": True}, Switch),
+        ({"trusted_sites": ["a"], "trusted_layers": 2}, Switch),
+        ({"trusted_sites": ["a"], "trusted_layers": 3}, Drop),
+        ({"trusted_sites": ["b"]}, Drop),
+    ],
+    ids=str,
+)
+def test_a_ring_goes_back_to_no_plan_that_an_update_of_its_privacy_forbids(asked, step):
+    former = Candidate(plan((0, 2, shard("a")), (2, 4, shard("b")), (4, 6, shard("a", "cpu0#1"))), Kind.RETURN, NOW)
+    view = JobView(Constraints.parse(asked), [ring(Phase.DOWN)], origin="a")
+    assert type(decide(view, Inventory(mesh_of(SITES), {}), Suspicions(), {"j": [former]}, NOW)[0]) is step
 
 
 def test_the_ring_that_is_down_searches_before_the_one_that_could_be_faster():

@@ -14,7 +14,7 @@ Terms:
 Rules:
 
 1. A candidate is dropped unless it can serve. It must avoid lost and excluded sites and the devices of the job's other
-   rings, and hold the running requests. One that was planned a while ago must still fit.
+   rings, and hold the running requests. One that was planned a while ago must still fit, and keep the job's privacy.
 2. A ring that is down takes the candidate that answers soonest. Without one it searches: at once, and then whenever
    the mesh changes or half a minute has passed. After a failure it pauses first.
 3. If a search finds nothing, the ring waits, or fails if it lacks the patience (`ranking`). Requests fail once they
@@ -67,7 +67,7 @@ from mesh.daemon.owner.timing import AGAIN_S, FRESH_S, OUTAGE_S, PARTITION_S, ST
 from topology.network.reach import are_connected
 from topology.placement import placement
 from topology.plan import Plan
-from topology.replan.fit import fits
+from topology.replan.fit import fits, keeps_trust
 from topology.survival.losses import site_of
 from topology.weights.rules import goes_back, is_clearly_sooner, takes_rival
 from topology.workers import WorkerState
@@ -153,6 +153,8 @@ class _Decision:
             return "the ring serves by now"
         if self.inventory.excluded.keys() & {*plan.sites, *(each.site for each in plan.standbys)}:
             return "one of its sites is excluded"
+        if kind is Kind.RETURN and not keeps_trust(plan, self.job.asked, self.job.origin):
+            return "one of its sites may no longer see the job's text"
         if kind is not Kind.RETURN and new_sites & self._suspects(ring, Charge.LOST):  # a return was seen to answer
             return "one of its sites was lost"
         if kind not in (Kind.TAKEOVER, Kind.GIVEN, Kind.DRAIN) and (plan.devices - own_devices) & self._taken(ring):

@@ -126,6 +126,8 @@ class JobView(NamedTuple):
     is_overdue: bool = False
     #: What its number of rings and its spares depend on; None before its first plan.
     load: JobFacts | None = None
+    #: Its owner, which alone sees the text of a private job.
+    origin: str | None = None
 
 
 class Inventory(NamedTuple):

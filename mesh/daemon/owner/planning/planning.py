@@ -41,7 +41,7 @@ from mesh.daemon.owner.planning.estimates import estimate, with_served_layers, w
 from mesh.daemon.owner.planning.first_links import deciding_links, measure, with_near_links_at_best
 from mesh.daemon.owner.planning.former import former_if_alike
 from mesh.daemon.owner.planning.head_choice import with_head_beside
-from mesh.daemon.owner.planning.inventory import reusable_workers
+from mesh.daemon.owner.planning.inventory import loaded_workers, reusable_workers
 from mesh.daemon.owner.planning.learning import Learning
 from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.daemon.owner.planning.sizing import RECLAIMED_S, CacheSizer
@@ -70,10 +70,9 @@ from topology.explain.eviction import RunningJob, held_by
 from topology.explain.plan_reasons import FORCED
 from topology.model import DEFAULT_CONTEXT
 from topology.network.eligible import WARNING, with_members
-from topology.placement import withheld_sites
+from topology.placement import placement, withheld_sites
 from topology.plan import FallbackMemory
-from topology.replan.fit import fits as fits_mesh
-from topology.replan.fit import still_fits
+from topology.replan.fit import keeps_trust, still_fits
 from topology.replan.inventory import loaded_parts, loaded_stages
 from topology.replan.keep import NEARLY_BEST, STAY
 from topology.slots import device_of
@@ -701,8 +700,12 @@ class RingPlanner:
         await await_rival_owner(ring, self._view)
         former = replace(ring.standbys.without_mirrors(ring.standbys.without_failed(former)), displaces=())
         down = {ring.id, *(other.id for other in ring.job.rings if not other.is_placed)}
-        has_memory = fits_mesh(replace(former, standbys=()), self._view.snapshot().without_workers(down))
-        return former if has_memory and former.devices.isdisjoint(self._taken(only_placed=True)) else found
+        snapshot = self._view.snapshot().without_workers(down)
+        allowed = placement(snapshot, ring.wanted).weights
+        former = replace(former, standbys=tuple(each for each in former.standbys if each.site in allowed))
+        can_serve = still_fits(replace(former, standbys=()), snapshot, ring.wanted)
+        is_free = former.devices.isdisjoint(self._taken(only_placed=True))
+        return former if can_serve and is_free and keeps_trust(former, ring.wanted, ring.owner) else found
 
     def _is_loaded_stopgap(self, former: Plan, found: Plan) -> bool:
         """Whether a plan that has dropped a constraint, so that the planner ignores it, could serve on at once.
@@ -713,7 +716,7 @@ class RingPlanner:
         if not (ring.wanted.rebalance and self.gives_up(former)) or former.context < (ring.wanted.context or 0):
             return False
         snapshot = self._view.snapshot()
-        workers = reusable_workers(snapshot, ring.id)
+        workers = loaded_workers(reusable_workers(snapshot, ring.id), ring.id)
         is_loaded = tuple(loaded_stages(former.model, former.stages, workers)) == former.stages
         late = estimate(snapshot, ring, found, loaded=loaded_parts(found.model, found.stages, workers))
         return is_loaded and former.devices.isdisjoint(ring.feedback.faulty) and is_stopgap(0.0, late.wait_s)

@@ -49,11 +49,9 @@ class Returns:
 
     def note_absences(self, snapshot: Snapshot) -> None:
         """Await those former plans that cannot serve now."""
-        home, awaited = self._ring.home, [plan.stages for plan in self._awaited]
-        # A ring forgets its home when its constraints no longer allow what it has loaded.
-        formers = filter(None, (home, self._ring.plan, *(self._awaited if home else ())))
+        awaited = [plan.stages for plan in self._awaited]
         distinct: dict[tuple[Stage, ...], Plan] = {}
-        for plan in formers:
+        for plan in filter(None, (self._ring.home, self._ring.plan, *self._awaited)):
             if plan.stages in awaited or not self.is_whole(plan, snapshot):
                 distinct.setdefault(plan.stages, plan)
         self._awaited = [*distinct.values()][:_MAX_AWAITED]

@@ -126,7 +126,7 @@ class Reconciler:
 
     def _decide(self, snapshot: Snapshot, load: JobFacts | None) -> list[Step]:
         job, rings = self._job, [runner.observe(snapshot) for runner in self._rings]
-        view = JobView(job.wanted, rings, recovery_timeout_s(job), job.is_desired, bool(job.overdue), load)
+        view = JobView(job.wanted, rings, recovery_timeout_s(job), job.is_desired, bool(job.overdue), load, job.owner)
         candidates = {runner.ring.id: list(runner.candidates) for runner in self._rings}
         return decide(view, self._inventory(snapshot, rings), job.suspicions, candidates, trio.current_time())
 
