@@ -118,6 +118,7 @@ async def test_no_step_is_taken_to_make_room_if_it_would_cost_caches(ready, monk
             in_steps=True,
             must=True,
             on_loaded=None,
+            positions=None,
         )
         assert [span[:2] for span in spans(step.plan)] == [(0, 2), (2, 3), (3, 6)]
 
@@ -379,11 +380,12 @@ def test_a_ring_without_taps_feeds_no_new_stage_that_expects_them():
 def test_no_mirror_slows_the_answers_that_a_ring_finishes_before_it_moves():
     """The stage at b has no source of its new inputs, so it stays cold."""
     shifted = plan((0, 2, shard("a", "cpu0#1")), (2, 6, shard("b")))
-    assert worth_mirroring(NOW, shifted, ["b/cpu0"], ["a/cpu0#1"]) == set()
+    assert worth_mirroring(NOW, shifted, ["b/cpu0"], ["a/cpu0#1"], 10**7) == set()
+    assert worth_mirroring(NOW, shifted, ["b/cpu0"], ["a/cpu0#1"], 1) == {"a/cpu0#1"}, "a short pause is not avoided"
     elsewhere = plan((0, 2, shard("x")), (2, 6, shard("b")))
-    assert worth_mirroring(NOW, elsewhere, ["b/cpu0"], ["x/cpu0"]) == {"x/cpu0"}
+    assert worth_mirroring(NOW, elsewhere, ["b/cpu0"], ["x/cpu0"], 10**7) == {"x/cpu0"}
     warm = plan((0, 2, shard("a", "cpu0#1")), (2, 6, shard("y")))
-    assert worth_mirroring(NOW, warm, [], ["a/cpu0#1", "y/cpu0"]) == {"a/cpu0#1", "y/cpu0"}
+    assert worth_mirroring(NOW, warm, [], ["a/cpu0#1", "y/cpu0"], 10**7) == {"a/cpu0#1", "y/cpu0"}
 
 
 def test_the_prompts_of_a_backlog_add_up_in_the_time_that_a_ring_needs_to_finish():

@@ -8,7 +8,7 @@ lost before that, the ring serves on.
 
 A new stage takes its inputs from the stage of the ring that ends where it begins, or else from the new stage before it.
 Some stages cannot catch up, for example without the memory to load beside the ring. The ring then finishes its answers
-before it moves.
+before it moves, and no new stage mirrors it on one of its own devices meanwhile.
 
 A site that is paused, preempted or stopping has only seconds. For it the ring waits only for stages that take over the
 layers of one stage as they are.
@@ -69,12 +69,14 @@ async def prepare_migration(
     in_steps: bool,
     must: bool,
     on_loaded: Callable[[], None],
+    positions: Callable[[], int],
 ) -> Migration:
     """Preload the new shards of `following`, which tasks in `nursery` keep alive, and let them catch up with the ring.
 
     Their workers are added to `new`, and `on_loaded` is called once all have loaded or failed. If a device lacks the
     memory for both its old and new layers, `in_steps` returns an intermediate plan. Otherwise that device loads its
     layers at the switch. Only a ring that `must` move counts on the memory of jobs that it would evict.
+    `positions()` counts the tokens of the ring's requests.
     """
     plan = present.plan
     new.has_migrated = True  # until that is known
@@ -109,7 +111,8 @@ async def prepare_migration(
     here = dict(zip((s.key for s in beside_it.shards), following.shards, strict=True))
     step = step or _with_slots(beside_it, lambda shard: here[shard.key].device if shard.key in late else shard.device)
     on_loaded()
-    caught_up = await _catch_up(present, coming, addresses, worth_mirroring(plan, step, migrated, loaded))
+    mirrors = loaded if is_urgent(present.view, plan) else worth_mirroring(plan, step, migrated, loaded, positions())
+    caught_up = await _catch_up(present, coming, addresses, mirrors)
     await _connect_ahead(present, step, addresses)
     return Migration(step, _cold(plan, step, migrated, caught_up))
 
@@ -118,18 +121,14 @@ async def finish_answers(live: LiveEpoch, migration: Migration) -> None:
     """Wait until the answers under way have ended, if the cold stages of a migration would make them pause for long.
 
     New requests start meanwhile, until all answers should end sooner than that pause would. Then they are held back,
-    or a ring in constant use would always stop somebody. A ring that crawls beside the next one does not wait.
+    or a ring in constant use would always stop somebody.
     """
-    serving, following = live.serving, migration.plan
-    if crawls(1 + following.predicted.gain, 1.0):
-        return
-    cold_layers = sum(stage.end - stage.start for stage in following.stages if stage.rank0.key in migration.cold)
+    serving = live.serving
     awaited = _names(serving)
     try:
         with trio.move_on_after(FINISH_S):
             while awaited & _names(serving) and not is_urgent(live.view, live.plan):
-                pause_s = replay_s(following, serving.positions) * cold_layers / following.model.layers
-                if pause_s <= SHORT_PAUSE_S:
+                if not (pause_s := _avoided_pause_s(migration, serving.positions)):
                     return
                 if time_left_s(live.plan, serving.live) < pause_s:
                     awaited = _names(serving)
@@ -137,6 +136,14 @@ async def finish_answers(live: LiveEpoch, migration: Migration) -> None:
                 await trio.sleep(GLANCE_S)
     finally:
         serving.hold_back(False)
+
+
+def _avoided_pause_s(migration: Migration, positions: int) -> float:
+    """The pause that a ring avoids by finishing its answers; 0 if that is short, or the ring crawls beside the next."""
+    following = migration.plan
+    cold_layers = sum(stage.end - stage.start for stage in following.stages if stage.rank0.key in migration.cold)
+    pause_s = replay_s(following, positions) * cold_layers / following.model.layers
+    return 0.0 if pause_s <= SHORT_PAUSE_S or crawls(1 + following.predicted.gain, 1.0) else pause_s
 
 
 def _names(serving: RingTraffic) -> set[str]:
@@ -171,13 +178,16 @@ def feeds(plan: Plan, following: Plan, loaded: Collection[str]) -> dict[int, Sha
     return found
 
 
-def worth_mirroring(plan: Plan, following: Plan, migrated: Collection[str], loaded: Collection[str]) -> set[str]:
+def worth_mirroring(
+    plan: Plan, following: Plan, migrated: Collection[str], loaded: Collection[str], positions: int
+) -> set[str]:
     """Those newly `loaded` workers of `following` that should catch up with the ring of `plan`. Pure.
 
-    If another stage stays cold, the ring finishes its answers first. A mirror on one of its devices would delay them.
+    If the ring finishes its answers first because of other stages, a mirror on one of its devices would delay them.
     """
     fed = {following.stages[number].rank0.key for number in feeds(plan, following, loaded)}
-    busy = plan.devices if _cold(plan, following, migrated, fed) else ()
+    at_best = Migration(following, _cold(plan, following, migrated, fed))
+    busy = plan.devices if _avoided_pause_s(at_best, positions) else ()
     return {key for key in loaded if device_of(key) not in busy}
 
 

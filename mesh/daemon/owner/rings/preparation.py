@@ -171,7 +171,14 @@ class Preparation:
         in_steps = must and steps < len(live.plan.stages)
         on_loaded = partial(self._reach, work, Progress.LOADED)
         prepared = await prepare_migration(
-            self._standbys, following, new, nursery, in_steps=in_steps, must=must, on_loaded=on_loaded
+            self._standbys,
+            following,
+            new,
+            nursery,
+            in_steps=in_steps,
+            must=must,
+            on_loaded=on_loaded,
+            positions=lambda: live.serving.positions,
         )
         await finish_answers(live, prepared)
         sites = set(map(site_of, new.keys))  # they are asked, since a silent site reports no loss
