@@ -302,6 +302,6 @@ def test_nothing_is_left_open_after_close(backend):
     kept = once()
     before = descriptors()
     for _ in range(3):
-        kept = once()
+        kept += once()  # a pipe that outlives its fabric holds nothing
     assert descriptors() <= before
     del kept

@@ -79,4 +79,5 @@ class UcxEndpoints:
             endpoint.remove_close_callback()
             endpoint.close_blocking()
         self._all.clear()
+        self._worker = None  # or UCX would keep its buffers after the fabric has closed, until the pipe is collected
         return pidfd
