@@ -116,6 +116,8 @@ def test_a_pause_in_an_answer_is_said_if_a_recovery_is_its_reason(state, monkeyp
 
     def stream():
         yield Chunk("Once", [1])
+        while looks.acquire(blocking=False):  # the looks before the first token do not count
+            pass
         assert all(looks.acquire(timeout=30) for _ in range(4))
         yield Chunk(" upon", [2])
 
