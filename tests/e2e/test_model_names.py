@@ -13,7 +13,7 @@ from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, NO_PROBES, READY_TIMEOU
 from tests.support.e2e.small import eventually
 
 LLAMA, COMMIT = "meta-llama/Meta-Llama-3-70B-Instruct", "12fd25f77366fa6b3b4b768ec3050bf629380bac"
-DEVICE = (f"cpu,threads=1,memory=256MiB,{SPEED}",)
+DEVICE = (f"cpu,threads=1,memory=128MiB,{SPEED}",)
 
 
 @pytest.mark.long
@@ -49,7 +49,7 @@ def test_a_model_of_the_hubs_cache_is_listed_run_stopped_and_removed_by_its_shor
 
         assert eventually(lambda: listed("b").get(LLAMA))["sites"] == ["a"]
         assert "but a holds it" in run("b", "plan", "llama-3-70b", code=5).err
-        assert "hub cache" in run("a", "models").out and "smollm2:135m" in run("a", "list").out
+        assert "hub cache" in run("a", "models").out and "smollm2:135m-q4_k_m" in run("a", "list").out
         # That list has asked the planner whether the model fits, so a has opened it by now.
         assert eventually(lambda: listed("a").get("Parrot"))["sites"] == ["b"]
         # b hashes its copy when it is first asked for it.
