@@ -46,7 +46,7 @@ from mesh.daemon.owner.timing import FRESH_S, RETRY_S, STEADY_S, TICK_S
 from mesh.daemon.serving.pass_log import MIN_S
 from mesh.errors import MeshError
 from topology import Constraints, Plan, TopologyError
-from topology.replan.fit import still_fits
+from topology.replan.fit import keeps_trust, still_fits
 from topology.replan.keep import TOLERANCE
 from topology.search.rings.objective import DEFAULT, goal_of
 from topology.slots import device_of
@@ -487,6 +487,8 @@ class Moves:
         self._trials.watch(self._view.recent())
         former = self._trials.way_back(plan, self._planning.learning.pace, now)
         if former is None or self._planning.sizing.is_outgrown(former):
+            return None
+        if not keeps_trust(former, ring.wanted, ring.owner):  # an update may have come during the trial
             return None
         former = replace(former, displaces=())
         snapshot = self._view.snapshot().without(self._losses.sites(now)).without_workers({ring.id})
